@@ -6,6 +6,8 @@
 //! | [`RouteSpec`], [`RouteExtensions`] | [`RouteSettings`] |
 //! | [`RuleSpec`], [`RuleMatch`] | [`Rule`], [`Conditions`] |
 //! | a slice of [`SharedSite`] | [`crate::SiteList`] |
+//!
+//! The released types lack the settings that came after 0.4.0, which therefore get their defaults.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -595,5 +597,6 @@ fn join_route(spec: RouteSpec, extensions: RouteExtensions) -> RouteSettings {
         access: extensions.access,
         cors: extensions.cors,
         security_headers: extensions.security_headers,
+        ..RouteSettings::default()
     }
 }

@@ -89,6 +89,14 @@ pub struct RouteSettings {
     pub esi: Option<EsiMode>,
     /// `esi.timeout`: how long one include may take.
     pub esi_timeout: Option<Duration>,
+    /// `esi.strict`: whether a failed include or an invalid tag fails the page.
+    pub esi_strict: Option<bool>,
+    /// `esi.max_includes`: the most includes of one page.
+    pub esi_max_includes: Option<u32>,
+    /// `cache.lock_timeout`: how long a request waits for the headers of another request's response.
+    pub lock_timeout: Option<Duration>,
+    /// `cache.max_variants`: the most variants under one cache key.
+    pub max_variants: Option<u32>,
     /// `access`.
     pub access: Option<Arc<AccessSpec>>,
     /// `cors`.
@@ -142,6 +150,10 @@ impl RouteSettings {
             stale_despite_s_maxage: rule.stale_despite_s_maxage.or(base.stale_despite_s_maxage),
             esi: rule.esi.or(base.esi),
             esi_timeout: rule.esi_timeout.or(base.esi_timeout),
+            esi_strict: rule.esi_strict.or(base.esi_strict),
+            esi_max_includes: rule.esi_max_includes.or(base.esi_max_includes),
+            lock_timeout: rule.lock_timeout.or(base.lock_timeout),
+            max_variants: rule.max_variants.or(base.max_variants),
             access: rule.access.or(base.access),
             cors: rule.cors.or(base.cors),
             security_headers: rule.security_headers.or(base.security_headers),

@@ -76,6 +76,14 @@ static CACHE: &[KeySpec] = &[
     .example("100MiB"),
     KeySpec::new("min_uses", count(1, 1000), "The number of requests after which a response is cached. Defaults to 1.").example("2"),
     KeySpec::new(
+        "lock_timeout",
+        span(Span::millis(10), Span::secs(3600)),
+        "How long a request waits for the response headers that another request is fetching, before it goes upstream itself. By default \
+         it waits as long as that fetch may take.",
+    )
+    .example("5s"),
+    KeySpec::new("max_variants", count(1, 1024), "The most variants that Vary selects under one cache key. Defaults to 64.").example("256"),
+    KeySpec::new(
         "authorization",
         Kind::Choice(&["pass", "cache"]),
         "How requests with an Authorization header are handled. \"pass\" sends them to the origin. \"cache\" lets them share cached \
@@ -220,6 +228,10 @@ static ESI: &[KeySpec] = &[
         "How long one include may take, with its body and its own includes. Defaults to 30s.",
     )
     .example("10s"),
+    KeySpec::new("strict", Kind::Bool, "Whether a failed include or an invalid tag fails the page. By default it is left out and logged.")
+        .example("true"),
+    KeySpec::new("max_includes", count(1, 100_000), "The most includes of one page, at all levels together. Defaults to 10000.")
+        .example("256"),
 ];
 
 static BYPASS: &[KeySpec] = &[KeySpec::new(

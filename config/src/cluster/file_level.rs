@@ -11,6 +11,7 @@
 //! | 3 | builds of 0.4.0 without `mesh` |
 //! | 4 | builds of 0.4.0 without `redis_database` |
 //! | 5 | 0.4.0 |
+//! | 6 | 0.5.0 |
 //!
 //! To add a setting or a preset after a release, raise `FILE_LEVEL` and list the name under the new level. Check other new values in
 //! `value_requirement`.
@@ -27,7 +28,7 @@ use crate::strict::join;
 use crate::token::Token;
 use crate::value::Row;
 
-const FILE_LEVEL: u32 = 5;
+const FILE_LEVEL: u32 = 6;
 
 /// Names separated by spaces, by the level that introduced them.
 type NamesByLevel = [&'static str; FILE_LEVEL as usize + 1];
@@ -57,10 +58,11 @@ const SETTINGS: NamesByLevel = [
      security_headers.referrer_policy security_headers.content_security_policy",
     "",
     "",
+    "cache.lock_timeout cache.max_variants esi.strict esi.max_includes",
 ];
 
 const PRESETS: NamesByLevel =
-    ["wordpress drupal magento shopware typo3 symfony api-platform", "", "nextjs django rails laravel", "", "", ""];
+    ["wordpress drupal magento shopware typo3 symfony api-platform", "", "nextjs django rails laravel", "", "", "", ""];
 
 /// The most origins, and rules of one origin, at level 0.
 const LEVEL_0_TABLES_MAX: usize = 1024;

@@ -14,7 +14,6 @@ use isochrone_edge::TlsError;
 use isochrone_freshness::ForwardReason;
 use isochrone_ident::NodeId;
 use serde_json::Value;
-use xxhash_rust::xxh3::xxh3_64;
 
 use crate::account::{AccessLog, Ledger, OriginStats, ResultStats};
 use crate::cache::{Cache, CacheEntry, PackedEntry, PackedObject, SliceSet, StoredBody, UrlPattern};
@@ -334,13 +333,7 @@ pub(crate) fn has_extensions(route: &RouteSettings) -> bool {
     extensions != RouteExtensions::default()
 }
 
-/// [`crate::route::Origin::spec`], and the hash of a site's settings that daemons compare. Older releases compute it from the released
-/// types. The routes' `fingerprints` cover the secret values that `Debug` leaves out.
-pub(crate) fn released_form(site: &Site, fingerprints: &[u64]) -> (OriginSpec, u64) {
-    let spec = SiteSpec::from(site);
-    let mut without_lines = spec.origin.clone();
-    without_lines.rules.iter_mut().for_each(|rule| rule.line = None);
-    let extensions = std::iter::once(&spec.route).chain(&spec.rules).enumerate().filter(|(_, set)| **set != RouteExtensions::default());
-    let extensions: String = extensions.map(|set| format!("{set:?}")).collect();
-    (spec.origin, xxh3_64(format!("{without_lines:?}{fingerprints:?}{extensions}").as_bytes()))
+/// [`crate::route::Origin::spec`].
+pub(crate) fn released_form(site: &Site) -> OriginSpec {
+    SiteSpec::from(site).origin
 }

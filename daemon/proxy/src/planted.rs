@@ -61,6 +61,10 @@ pub enum PlantedBug {
     OtherSpellingsIgnored,
     /// I8: a protected response keeps the `Cache-Control` of `response.set`.
     PrivateOverridden,
+    /// I3: a response is not compressed while it is being stored.
+    FillNotCompressed,
+    /// I3: the response for a large file is dropped after its first slice.
+    ResponseDroppedAfterSlice,
 }
 
 #[cfg(any(test, feature = "planted-bugs"))]

@@ -74,6 +74,12 @@ fn i3_a_lost_304_is_caught() {
 }
 
 #[test]
+fn i3_lost_compression_and_a_dropped_download_are_caught() {
+    finds(PlantedBug::FillNotCompressed, Invariant::Transparency, 6);
+    finds(PlantedBug::ResponseDroppedAfterSlice, Invariant::Transparency, 6);
+}
+
+#[test]
 fn i4_a_misplaced_range_is_caught() {
     catches(PlantedBug::SliceOffsetIgnored, Invariant::WholeBodies, 6, 41);
 }

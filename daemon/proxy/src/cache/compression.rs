@@ -9,7 +9,7 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 
-use super::{Content, StoredBody};
+use super::{Content, PackedObject, StoredBody};
 
 /// Shorter bodies are not worth compressing.
 const ENCODED_BYTES_MIN: u64 = 512;
@@ -107,11 +107,51 @@ pub(crate) fn will_be_compressible(headers: &HeaderMap, length: Option<u64>) -> 
 
 /// Whether a response is complete, unencoded text that may be transformed.
 pub(crate) fn has_compressible_type(headers: &HeaderMap) -> bool {
-    let mut directives = headers.get_all(CACHE_CONTROL).into_iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
     headers.get(CONTENT_TYPE).and_then(|kind| str::from_utf8(kind.as_bytes()).ok()).is_some_and(is_type_compressible)
-        && headers.get(CONTENT_ENCODING).is_none_or(|encoding| encoding == "identity")
+        && may_transform(headers)
+}
+
+fn may_transform(headers: &HeaderMap) -> bool {
+    let mut directives = headers.get_all(CACHE_CONTROL).into_iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    headers.get(CONTENT_ENCODING).is_none_or(|encoding| encoding == "identity")
         && !headers.contains_key(http::header::CONTENT_RANGE)
         && !directives.any(|directive| directive.trim_ascii().eq_ignore_ascii_case(b"no-transform"))
+}
+
+/// Whether the origin says that it compresses a response, and the proxy may do so in its place, whatever the type.
+pub(crate) fn would_origin_compress(headers: &HeaderMap) -> bool {
+    varies_by_encoding(headers)
+        && !headers.get(CONTENT_TYPE).is_some_and(|kind| is_never_compressed(kind.as_bytes()))
+        && may_transform(headers)
+}
+
+impl PackedObject {
+    /// Whether the origin offers compressed variants of this response, and the proxy makes no copies of it.
+    pub(crate) fn leaves_compression_to_origin(&self) -> bool {
+        let is_worthwhile = || self.body().length >= ENCODED_BYTES_MIN && !self.header("content-type").is_some_and(is_never_compressed);
+        self.traits().varies_by_encoding
+            && !self.traits().is_compressible
+            && self.status() == http::StatusCode::OK
+            && (is_worthwhile() || self.header("content-encoding").is_some())
+    }
+}
+
+/// Many servers send `Vary: Accept-Encoding` with everything, including these types.
+fn is_never_compressed(kind: &[u8]) -> bool {
+    const STARTS: [&str; 11] = [
+        "image/jpeg",
+        "image/png",
+        "image/webp",
+        "image/avif",
+        "image/gif",
+        "video/",
+        "audio/",
+        "font/woff",
+        "application/zip",
+        "application/gzip",
+        "text/event-stream",
+    ];
+    STARTS.iter().any(|start| kind.get(..start.len()).is_some_and(|kind| kind.eq_ignore_ascii_case(start.as_bytes())))
 }
 
 fn is_type_compressible(kind: &str) -> bool {

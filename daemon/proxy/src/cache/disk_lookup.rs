@@ -39,6 +39,9 @@ impl Cache {
             if !is_resident && !has_disk_body(&packed) {
                 let _ = self.memory.put_entry(key.hash, packed.clone());
             }
+            if disk.is_aging(key.hash) {
+                disk.renew(key.hash, DiskContent::Entry(packed.clone()));
+            }
             Some(CacheEntry::unpack(&packed))
         };
         self.read_disk(key.hash, WantedFormat::Current, admit).await
@@ -77,7 +80,7 @@ impl Cache {
     /// A slice that memory has no room for stays on disk: see [`StoredBody::is_on_disk`].
     pub async fn load_slice_from_disk(&self, set: &SliceSet, index: u64) -> Option<Arc<StoredBody>> {
         let (slot, range) = (set.slot(index), set.range(index));
-        let admit = |_: &DiskTier, content| {
+        let admit = |disk: &DiskTier, content| {
             let DiskContent::Slice(body) = content else { return None };
             if body.length != range.end - range.start {
                 return None;
@@ -85,6 +88,9 @@ impl Cache {
             if !body.is_on_disk() {
                 self.stats.remember(slot, MissReason::Evicted);
                 let _ = self.memory.put_slice(slot, body.clone());
+            }
+            if disk.is_aging(slot) {
+                disk.renew(slot, DiskContent::Slice(body.clone()));
             }
             Some(body)
         };

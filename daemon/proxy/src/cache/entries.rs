@@ -141,12 +141,14 @@ impl Cache {
         Some(CacheEntry::unpack(&self.memory.has_entry(key.hash).then(|| self.packed(key))??))
     }
 
-    /// The same in its packed form, for hits. It neither allocates nor locks, except on the first lookup after a purge.
+    /// The same in its packed form, for hits. It neither allocates nor locks, except on the first lookup after a purge, and for
+    /// the disk tier's index.
     #[must_use]
     pub fn packed(&self, key: &CacheKey) -> Option<PackedEntry> {
         let entry = self.memory.entry(key.hash).filter(|entry| entry.variants()[0].is_of(key))?;
         let epoch = self.purges.epoch();
         if entry.variants().iter().all(|object| object.checked() >= epoch || self.purges.pass(object)) {
+            self.renew_on_disk(key);
             return Some(entry);
         }
         self.retain(key, |_| true)
@@ -155,6 +157,11 @@ impl Cache {
     /// As [`Cache::packed`], but cheaper for a key that has no entry.
     pub(crate) fn packed_if_present(&self, key: &CacheKey) -> Option<PackedEntry> {
         self.memory.has_entry(key.hash).then(|| self.packed(key))?
+    }
+
+    /// See [`CacheMemory::tick`].
+    pub(crate) fn tick(&self) -> u64 {
+        self.memory.tick()
     }
 
     /// Why a key has no entry: it was never stored as far as is known, or it was purged, evicted or lost in a restart.
@@ -172,9 +179,14 @@ impl Cache {
     /// Stores a response, replacing the variant with the same `asked_fields`. It succeeds if memory or the disk tier accepts it.
     ///
     /// # Errors
-    /// [`NotStored::Purged`] if a purge overtook it. [`NotStored::MinUses`] if memory is full and the key was not requested before.
+    /// [`NotStored::Purged`] if a purge overtook it. [`NotStored::MinUses`] if memory is full and the key was not requested recently.
     /// [`NotStored::Memory`] if it is too large for the memory that is left.
-    pub fn store(&self, key: &CacheKey, mut object: Object) -> Result<Arc<Object>, NotStored> {
+    pub fn store(&self, key: &CacheKey, object: Object) -> Result<Arc<Object>, NotStored> {
+        self.store_variant(key, object, None)
+    }
+
+    /// As [`Cache::store`], with a route's own limit in place of [`CacheOptions::variants_max`].
+    pub(crate) fn store_variant(&self, key: &CacheKey, mut object: Object, variants_max: Option<usize>) -> Result<Arc<Object>, NotStored> {
         self.stats.observe_time(object.stored.received);
         object.body.count_in(&self.memory.ledger);
         let packed = Arc::new(PackedObject::pack(key, &object));
@@ -185,6 +197,9 @@ impl Cache {
         let mut variants = resident.or_else(|| self.queued(key)).map(|entry| self.valid_variants(key, &entry)).unwrap_or_default();
         variants.retain(|other| !other.is_same_variant(&packed));
         variants.insert(0, packed);
+        let kept = variants_max.unwrap_or(self.options.variants_max).max(1);
+        self.stats.drop_variants(variants.len().saturating_sub(kept));
+        variants.truncate(kept);
         self.put(key, variants, others)?;
         self.markers.clear(key.hash);
         Ok(Arc::new(object))
@@ -323,7 +338,12 @@ impl Cache {
     /// A slice of a file, if it is in memory.
     #[must_use]
     pub fn slice(&self, set: &SliceSet, index: u64) -> Option<Arc<StoredBody>> {
-        self.memory.slice(set.slot(index))
+        let slot = set.slot(index);
+        let slice = self.memory.slice(slot)?;
+        if let Some(disk) = self.disk.as_ref().filter(|disk| disk.is_aging(slot)) {
+            disk.renew(slot, DiskContent::Slice(slice.clone()));
+        }
+        Some(slice)
     }
 
     /// Stores a slice of a file: all the bytes of [`SliceSet::range`].
@@ -408,10 +428,7 @@ impl Cache {
     }
 
     /// Replaces an entry in memory and on disk. The caller holds its lock. Where the new entry is refused, the old one is removed.
-    fn put(&self, key: &CacheKey, mut variants: Vec<Arc<PackedObject>>, others: OtherVariants) -> Result<(), NotStored> {
-        let kept = self.options.variants_max.max(1);
-        self.stats.drop_variants(variants.len().saturating_sub(kept));
-        variants.truncate(kept);
+    fn put(&self, key: &CacheKey, variants: Vec<Arc<PackedObject>>, others: OtherVariants) -> Result<(), NotStored> {
         let Some(entry) = PackedEntry::new(variants) else {
             self.remove(key.hash);
             return Ok(());
@@ -421,6 +438,15 @@ impl Cache {
             self.memory.remove(key.hash);
         }
         self.write_to_disk(key.hash, DiskContent::Entry(entry), others, admitted)
+    }
+
+    /// Keeps an entry that is served from memory from being evicted from the disk tier.
+    fn renew_on_disk(&self, key: &CacheKey) {
+        let Some(disk) = self.disk.as_ref().filter(|disk| disk.is_aging(key.hash)) else { return };
+        let _changing = self.lock(key.hash);
+        if let Some(entry) = self.resident(key).filter(|entry| entry.variants().iter().all(|object| self.purges.pass(object))) {
+            disk.renew(key.hash, DiskContent::Entry(entry));
+        }
     }
 
     /// Succeeds if the content was `admitted` to memory or the disk tier accepts it.

@@ -15,7 +15,7 @@ pub(super) enum IndexEntry {
     Small(PackedEntry),
     /// A large entry. moka drops evicted values some time later, which is too late for megabytes, so the content can be taken out.
     Large(Arc<LargeCell>),
-    /// A placeholder for bytes that are in use elsewhere.
+    /// A placeholder for bytes that are in use elsewhere. A tick marker is one of no bytes.
     Placeholder(u64),
 }
 

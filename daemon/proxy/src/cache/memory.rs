@@ -7,7 +7,10 @@
 //!
 //! Small and large entries have an index each, so that one large download does not evict a thousand small responses. Each index has a
 //! placeholder: an entry without content, whose weight is the memory that is in use elsewhere. When memory is full, only keys that
-//! were requested before are admitted, so a crawler evicts nothing.
+//! were requested recently are admitted, so a crawler evicts nothing.
+//!
+//! The two indices act as one LRU list. Both get a weightless marker at each *tick*, so the last marker that an index has evicted shows
+//! when its oldest entry was used. An index that is full takes memory from the other if that one's oldest entry is older.
 
 use std::hash::{BuildHasher, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,8 +22,8 @@ use moka::sync::Cache as Index;
 
 use super::counted::{COUNTED_BYTES_MIN, CountedBytes, MemoryLedger};
 use super::index_entry::{IndexEntry, LargeEntry};
-use super::shares::{MemoryShares, shares};
-use super::stats::{CacheStats, MissReason};
+use super::shares::{MemoryShares, claim_max, shares};
+use super::stats::{CacheStats, MissReason, PERIODS_PER_BUDGET};
 use super::{PackedEntry, StoredBody};
 
 /// Entries from this size on are large. Small ones therefore hold no counted bodies.
@@ -31,6 +34,15 @@ const EVICTION_ROUNDS_MAX: usize = 8;
 const EVICTION_STEP_BYTES: u64 = 1 << 20;
 /// The key of the placeholder. No entry has this hash.
 const PLACEHOLDER: u128 = 0;
+/// A tick passes each time that this fraction of the budget has been offered to the cache.
+const TICKS_PER_BUDGET: u64 = 64;
+/// An index that evicts nothing keeps this many markers.
+const MARKERS_MAX: u64 = 1024;
+
+/// The key of a tick's marker. The index hashes by the lower half.
+fn marker_key(tick: u64) -> u128 {
+    u128::from(tick) << 64 | u128::from(xxhash_rust::xxh3::xxh3_64(&tick.to_le_bytes()))
+}
 
 /// Everything that is stored in memory, and whatever else counts against the budget.
 pub(super) struct CacheMemory {
@@ -41,6 +53,11 @@ pub(super) struct CacheMemory {
     stats: Arc<CacheStats>,
     /// Held while the placeholders are resized.
     rebalancing: Mutex<()>,
+    /// The bytes that small entries cannot take from large ones.
+    claimed: AtomicU64,
+    /// The bytes that were offered since the last tick.
+    offered: AtomicU64,
+    tick: AtomicU64,
 }
 
 /// Why an entry was not admitted.
@@ -48,7 +65,7 @@ pub(super) struct CacheMemory {
 pub(super) enum NotAdmitted {
     /// It is larger than the share of its kind.
     TooLarge,
-    /// Memory is full, and the key was not requested before.
+    /// Memory is full, and the key was not requested recently.
     Unknown,
 }
 
@@ -61,6 +78,9 @@ impl CacheMemory {
             ledger: Arc::default(),
             stats,
             rebalancing: Mutex::default(),
+            claimed: AtomicU64::default(),
+            offered: AtomicU64::default(),
+            tick: AtomicU64::default(),
         }
     }
 
@@ -125,23 +145,88 @@ impl CacheMemory {
     fn put(&self, class: &SizeClass, hash: u128, entry: IndexEntry, is_known: bool) -> Result<(), NotAdmitted> {
         // Counted pieces are freed without a call to the index, so the shares may be out of date.
         self.rebalance();
+        self.advance_tick(entry.bytes());
+        let is_large = std::ptr::eq(class, &self.large);
+        // A large body has evicted others while it arrived. Memory is full if there is no room besides.
+        let has_room = class.has_room(if is_large { 2 * entry.bytes() } else { entry.bytes() })
+            || class.oldest_tick() == 0 && class.has_room(entry.bytes());
+        let is_admitted = is_known || has_room || self.stats.is_recent(hash);
+        if !is_admitted {
+            self.stats.remember(hash, MissReason::Requested);
+        } else if is_large {
+            self.grow_claim(&entry, has_room);
+        } else if !has_room {
+            self.shrink_claim(&entry);
+        }
         let shares = self.shares();
-        let share = if std::ptr::eq(class, &self.small) { shares.small } else { shares.large };
-        if entry.bytes() > share {
+        if entry.bytes() > if is_large { shares.large } else { shares.small } {
             return Err(NotAdmitted::TooLarge);
         }
-        if !is_known && !class.fits(&entry) && !self.stats.knows(hash) {
-            self.stats.remember(hash, MissReason::Requested);
+        if !is_admitted {
             return Err(NotAdmitted::Unknown);
         }
         class.counts.add(&entry);
         class.index.insert(hash, entry);
-        if std::ptr::eq(class, &self.large) {
+        if is_large {
             // moka takes writes in batches. A batch of large entries may exceed their share, and would then evict the placeholder.
             class.index.run_pending_tasks();
             self.evict_if_over_budget();
         }
         Ok(())
+    }
+
+    /// Changes as entries are offered. An entry must be looked up once in each tick to count as used in it.
+    pub(super) fn tick(&self) -> u64 {
+        self.tick.load(Ordering::Relaxed)
+    }
+
+    fn advance_tick(&self, bytes: u64) {
+        if self.offered.fetch_add(bytes, Ordering::Relaxed) + bytes < self.bytes_max / TICKS_PER_BUDGET {
+            return;
+        }
+        self.offered.store(0, Ordering::Relaxed);
+        let tick = self.tick.fetch_add(1, Ordering::Relaxed) + 1;
+        if tick.is_multiple_of(TICKS_PER_BUDGET / u64::from(PERIODS_PER_BUDGET)) {
+            self.stats.advance_period();
+        }
+        for class in [&self.small, &self.large] {
+            class.index.insert(marker_key(tick), IndexEntry::Placeholder(0));
+            class.index.invalidate(&marker_key(tick.wrapping_sub(MARKERS_MAX)));
+            // moka applies a batch's reads before its writes, so later reads would count as older than the marker.
+            class.index.run_pending_tasks();
+        }
+    }
+
+    /// Claims memory for a large entry, if that is free or holds older small entries. Slices only borrow free memory, because one
+    /// download could claim all of it.
+    fn grow_claim(&self, entry: &IndexEntry, has_room: bool) {
+        let bytes = entry.bytes();
+        let needed = (self.large.bytes() + bytes).min(claim_max(self.available()));
+        let claimed = self.claimed.load(Ordering::Relaxed);
+        if has_room {
+            if entry.objects() > 0 {
+                self.claimed.fetch_max(needed.min(claimed + bytes), Ordering::Relaxed);
+            }
+            return;
+        }
+        // An entry that is larger than the share would displace even the newest.
+        let displaced = if self.could_keep(bytes) { self.large.oldest_tick() } else { self.tick().saturating_sub(1) };
+        if bytes <= self.outside_limit() && self.small.oldest_tick() < displaced {
+            let grown = self.available().saturating_sub(self.small.bytes()).max(claimed) + bytes;
+            self.claimed.store(grown.min(claim_max(self.available())), Ordering::Relaxed);
+            for _ in 0..bytes.div_ceil(EVICTION_STEP_BYTES) {
+                self.rebalance();
+            }
+        }
+    }
+
+    /// Frees memory for a small entry, if the claim holds older entries.
+    fn shrink_claim(&self, entry: &IndexEntry) {
+        let claimed = self.claimed.load(Ordering::Relaxed);
+        if self.large.oldest_tick() < self.small.oldest_tick() {
+            self.claimed.store(claimed.saturating_sub(entry.bytes()), Ordering::Relaxed);
+            self.rebalance();
+        }
     }
 
     /// Changes a reservation from `held` to `bytes`. Returns `false` if that much is not available.
@@ -196,7 +281,7 @@ impl CacheMemory {
     }
 
     fn shares(&self) -> MemoryShares {
-        shares(self.available(), self.small.bytes(), self.reserved())
+        shares(self.available(), self.claimed.load(Ordering::Relaxed), self.small.bytes(), self.reserved())
     }
 
     /// Resizes both placeholders to the current shares.
@@ -254,6 +339,8 @@ struct ClassCounts {
     bytes: AtomicU64,
     entries: AtomicU64,
     objects: AtomicU64,
+    /// The last tick whose marker was evicted. All entries were used since then.
+    oldest_tick: AtomicU64,
 }
 
 impl ClassCounts {
@@ -298,7 +385,12 @@ impl SizeClass {
                         Some(LargeEntry::Responses(packed)) => Some(packed),
                         Some(LargeEntry::Slice(_)) | None => None,
                     },
-                    IndexEntry::Placeholder(_) => return,
+                    IndexEntry::Placeholder(_) => {
+                        if cause == RemovalCause::Size {
+                            counted.oldest_tick.fetch_max((*hash >> 64) as u64, Ordering::Relaxed);
+                        }
+                        return;
+                    }
                 };
                 if cause == RemovalCause::Size {
                     stats.evict(*hash, packed.as_ref());
@@ -313,9 +405,13 @@ impl SizeClass {
         self.counts.bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether it fits without an eviction.
-    fn fits(&self, entry: &IndexEntry) -> bool {
-        self.bytes() + self.counts.weigh(entry) * self.counts.unit + self.placeholder.load(Ordering::Relaxed) <= self.bytes_max
+    fn oldest_tick(&self) -> u64 {
+        self.counts.oldest_tick.load(Ordering::Relaxed)
+    }
+
+    /// Whether that much fits without an eviction.
+    fn has_room(&self, bytes: u64) -> bool {
+        self.bytes() + bytes.next_multiple_of(self.counts.unit) + self.placeholder.load(Ordering::Relaxed) <= self.bytes_max
     }
 
     /// Moves the placeholder towards `wanted` bytes. Each call counts as a use of it, so that it is never evicted itself.

@@ -33,7 +33,7 @@ mod weight;
 #[allow(deprecated)]
 pub use crate::deprecated::{PackedPage, Page, PagePattern};
 pub use compression::{AcceptedEncodings, Encoding, describe, is_compressible, vary_by_encoding};
-pub(crate) use compression::{has_compressible_type, is_copy_etag, restore_etags, will_be_compressible};
+pub(crate) use compression::{has_compressible_type, is_copy_etag, restore_etags, will_be_compressible, would_origin_compress};
 pub(crate) use counted::CountedBytes;
 #[cfg(test)]
 pub(crate) use disk::simulated::SimulatedFiles;

@@ -1,6 +1,6 @@
 //! The cache's counters for the status page and the metrics, and the reasons why entries are missing.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use isochrone_freshness::ForwardReason;
@@ -22,6 +22,11 @@ pub const EVICTION_AGES: [Duration; 7] = [
 
 /// How long a miss reason is remembered.
 const REMEMBERED: Duration = Duration::from_secs(24 * 3600);
+/// A miss reason shares its byte with the period of the last request, which wraps around.
+const REASON_BITS: u8 = 3;
+const PERIODS: u8 = 1 << (8 - REASON_BITS);
+/// This many periods pass while as many bytes are offered to the cache as it holds.
+pub(super) const PERIODS_PER_BUDGET: u8 = 4;
 
 /// Counters of the responses that left the cache, by reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize)]
@@ -59,6 +64,7 @@ pub(super) struct CacheStats {
     variants: AtomicU64,
     ages: [AtomicU64; EVICTION_AGES.len() + 1],
     miss_reasons: KeyTable,
+    period: AtomicU8,
 }
 
 impl CacheStats {
@@ -72,6 +78,7 @@ impl CacheStats {
             variants: AtomicU64::default(),
             ages: Default::default(),
             miss_reasons: KeyTable::new(miss_reasons_bytes),
+            period: AtomicU8::default(),
         }
     }
 
@@ -94,7 +101,8 @@ impl CacheStats {
             self.ages[class].fetch_add(1, Ordering::Relaxed);
         }
         self.for_room.fetch_add(objects.len() as u64, Ordering::Relaxed);
-        self.remember(hash, MissReason::Evicted);
+        // It has not been requested for a whole turnover.
+        self.remember_at(hash, MissReason::Evicted, self.period().wrapping_sub(PERIODS_PER_BUDGET + 1));
     }
 
     /// Counts responses that expired beyond any use.
@@ -114,18 +122,31 @@ impl CacheStats {
 
     /// Records why an entry is not in memory.
     pub(super) fn remember(&self, hash: u128, reason: MissReason) {
-        let until = WallMicros(self.now().0.saturating_add(REMEMBERED.as_micros() as u64));
-        self.miss_reasons.set(hash, reason as u8, until);
+        self.remember_at(hash, reason, self.period());
     }
 
-    /// Whether an entry was stored or requested before.
-    pub(super) fn knows(&self, hash: u128) -> bool {
-        self.miss_reasons.get(hash, self.now()).is_some()
+    fn remember_at(&self, hash: u128, reason: MissReason, period: u8) {
+        let until = WallMicros(self.now().0.saturating_add(REMEMBERED.as_micros() as u64));
+        self.miss_reasons.set(hash, period << REASON_BITS | reason as u8, until);
+    }
+
+    fn period(&self) -> u8 {
+        self.period.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn advance_period(&self) {
+        self.period.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Whether an entry was requested so recently that it would still be in memory, had it been admitted.
+    pub(super) fn is_recent(&self, hash: u128) -> bool {
+        let Some((value, _)) = self.miss_reasons.get(hash, self.now()) else { return false };
+        self.period().wrapping_sub(value >> REASON_BITS) % PERIODS <= PERIODS_PER_BUDGET
     }
 
     /// Why an entry is missing.
     pub(super) fn miss_reason(&self, hash: u128) -> ForwardReason {
-        match self.miss_reasons.get(hash, self.now()).map(|(reason, _)| reason) {
+        match self.miss_reasons.get(hash, self.now()).map(|(value, _)| value % (1 << REASON_BITS)) {
             Some(reason) if reason == MissReason::Purged as u8 => ForwardReason::Purged,
             Some(reason) if reason == MissReason::Evicted as u8 => ForwardReason::Evicted,
             Some(reason) if reason == MissReason::Lost as u8 => ForwardReason::Restarted,

@@ -11,17 +11,20 @@ pub(crate) const TAGS_MAX: usize = 10_000;
 pub(crate) const TAG_BYTES_MAX: usize = 10 << 10;
 
 /// The headers that list tags. Some separate them by spaces, some by commas, and `Cache-Groups` has them in quotes (RFC 9875): no tag contains any of these.
-const TAG_HEADERS: [HeaderName; 9] = [
+const TAG_HEADERS: [HeaderName; 10] = [
     HeaderName::from_static("surrogate-key"),
     HeaderName::from_static("xkey"),
-    HeaderName::from_static("cache-tag"),
+    CLOUDFLARE_TAGS,
     HeaderName::from_static("cache-tags"),
     HeaderName::from_static("cache-groups"),
     HeaderName::from_static("purge-cache-tags"),
     HeaderName::from_static("x-cache-tags"),
+    HeaderName::from_static("x-drupal-cache-tags"),
     HeaderName::from_static("x-magento-tags"),
     HeaderName::from_static("x-tags"),
 ];
+/// Cloudflare ignores letter case in these tags, so they also count in lower case.
+const CLOUDFLARE_TAGS: HeaderName = HeaderName::from_static("cache-tag");
 /// TYPO3's headers: the id of a page, and its site.
 const TYPO3_PAGE: HeaderName = HeaderName::from_static("typo3-pid");
 const TYPO3_SITE: HeaderName = HeaderName::from_static("typo3-sitename");
@@ -50,11 +53,14 @@ pub fn typo3_tag(page: &str, site: Option<&str>) -> String {
 
 /// Removes the tag headers from a response and returns the tags. Clients do not get them.
 pub fn take_tags(headers: &mut HeaderMap) -> Arc<[Tag]> {
+    let capitalised = words(headers, &CLOUDFLARE_TAGS).filter(|word| word.iter().any(u8::is_ascii_uppercase));
+    let lower_case: Vec<_> = capitalised.take(TAGS_MAX).map(|word| Tag(xxh3_64(&word.to_ascii_lowercase()))).collect();
     let mut tags = Vec::new();
     for name in TAG_HEADERS {
         tags.extend(words(headers, &name).take(TAGS_MAX - tags.len()).map(|word| Tag(xxh3_64(word))));
         headers.remove(&name);
     }
+    tags.extend(lower_case);
     let site = headers.remove(TYPO3_SITE);
     let page = headers.remove(TYPO3_PAGE);
     if let Some(page) = page.as_ref().and_then(text) {
@@ -110,7 +116,9 @@ mod tests {
 
     #[test]
     fn every_plugins_tags_are_parsed_and_hidden_from_clients() {
-        let cases: [Case; 9] = [
+        let cases: [Case; 11] = [
+            (&[("x-drupal-cache-tags", "node:2 http_response")], &["node:2", "http_response"]),
+            (&[("cache-tag", "Product-A")], &["Product-A", "product-a"]),
             (&[("purge-cache-tags", "node:2 user:1")], &["node:2", "user:1"]),
             (&[("surrogate-key", "front post-7  blog")], &["front", "post-7", "blog"]),
             (&[("cache-tags", "node:1 node_list")], &["node:1", "node_list"]),

@@ -262,14 +262,16 @@ fn slices_are_keyed_by_their_etag() {
 fn memory_stays_within_its_budget_whatever_is_stored() {
     let cache = cache_of(16 << 20);
     for round in 0..3 {
-        for at in 0..3_000_usize {
+        // A full cache admits a response at its second request.
+        for at in (0..3_000_usize).flat_map(|at| [at, at]) {
             let length = [100, 3_000, 50_000, 300_000][at % 4];
             let _ = cache.store(&page(&format!("/{at}")), object(&cache, "en", &"x".repeat(length)));
         }
         let report = cache.report();
         assert!(report.memory_bytes <= report.memory_bytes_max + (1 << 20), "{round}: {report:?}");
         assert!(report.memory_bytes >= report.memory_bytes_max * 8 / 10, "{round}: {report:?}");
-        assert!(report.large_bytes > 0 && report.page_bytes > report.memory_bytes_max / 2, "{report:?}");
+        // All are used equally often, and the small ones have 15 % of the bytes.
+        assert!((10..25).contains(&(100 * report.page_bytes / report.memory_bytes)), "{report:?}");
     }
     assert!(cache.report().evictions.for_room > 1000);
 }
@@ -500,4 +502,26 @@ fn a_refused_reservation_releases_nothing() {
     assert_eq!(cache.report().reserved_bytes, 1000);
     drop(held);
     assert_eq!(cache.report().reserved_bytes, 0);
+}
+
+#[test]
+fn memory_goes_to_whichever_size_is_in_use() {
+    let cache = cache_of(16 << 20);
+    let hits = |name: &str, count: usize, bytes: usize| {
+        let is_hit = |number: &usize| {
+            let key = page(&format!("/{name}{number}"));
+            let is_hit = cache.packed(&key).is_some();
+            if !is_hit {
+                let _ = cache.store(&key, object(&cache, "en", &"x".repeat(bytes)));
+            }
+            is_hit
+        };
+        (0..count).filter(is_hit).count()
+    };
+    hits("crawled", 1000, 20_000);
+    for (name, count, bytes) in [("image", 100, 100_000), ("page", 500, 20_000), ("video", 3, 3_000_000)] {
+        let rounds: Vec<_> = (0..6).map(|_| hits(name, count, bytes)).collect();
+        assert_eq!(rounds[5], count, "{name}: {rounds:?}");
+        assert!(cache.report().memory_bytes <= 16 << 20);
+    }
 }

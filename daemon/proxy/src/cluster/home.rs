@@ -7,12 +7,12 @@ use super::{CacheCluster, CacheMember, PeerCache, SyncState};
 use crate::rendezvous::score;
 
 impl CacheCluster {
-    /// The home daemon of a cache key, or of one of its later slices: the highest-ranked daemon in this region. That daemon in turn uses
+    /// The home daemon of a cache key: the highest-ranked daemon in this region. That daemon in turn uses
     /// the highest-ranked one in the cluster, if the round trip to it is below `reach`. `None` means that this daemon fetches from the
     /// origin.
-    pub(crate) fn home(self: &Arc<Self>, key_hash: u128, slice: u64, reach: Duration) -> Option<CacheMember> {
+    pub(crate) fn home(self: &Arc<Self>, key_hash: u128, reach: Duration) -> Option<CacheMember> {
         // Positive floats are ordered like their bits.
-        let rank = |member: &&CacheMember| score(&(key_hash ^ member.node.0).to_le_bytes(), slice, 1.0).to_bits();
+        let rank = |member: &&CacheMember| score(&(key_hash ^ member.node.0).to_le_bytes(), 0, 1.0).to_bits();
         let mut state = self.state();
         let higher = || {
             state

@@ -41,6 +41,8 @@ pub(super) fn parse(head: &Parts, body: &[u8], table: &Table, rights: &PurgeRigh
             let purge: CachePurge = read(body)?;
             let urls = purge.files.into_iter().map(|(File::Plain(url) | File::WithHeaders { url })| url);
             let mut targets: Vec<_> = urls.map(PurgeWhat::Url).collect();
+            let capitalised = purge.tags.iter().filter(|tag| tag.bytes().any(|byte| byte.is_ascii_uppercase()));
+            targets.extend(capitalised.map(|tag| PurgeWhat::Tag(tag.to_ascii_lowercase())));
             targets.extend(purge.tags.into_iter().map(PurgeWhat::Tag));
             targets.extend(purge.hosts.into_iter().map(PurgeWhat::Host));
             targets.extend(purge.prefixes.into_iter().map(PurgeWhat::Prefix));

@@ -17,8 +17,6 @@ use super::failure::OriginFailure;
 use super::fill::Fill;
 use crate::cache::{Object, PurgeEpoch, Tag};
 
-/// How long a request waits for the headers of another request's response.
-const WAIT_MAX: Duration = Duration::from_secs(5);
 /// The most requests that wait on locks at a time. Further ones go upstream themselves.
 const WAITERS_MAX: usize = 10_000;
 /// The most locks under one key, for requests that differ in the headers that `Vary` names.
@@ -152,8 +150,8 @@ impl Drop for CacheLock {
 }
 
 impl LockWaiter {
-    pub(super) async fn result(mut self) -> LockResult {
-        match timeout(WAIT_MAX, self.result.wait_for(|result| !matches!(result, LockResult::Pending))).await {
+    pub(super) async fn result(mut self, limit: Duration) -> LockResult {
+        match timeout(limit, self.result.wait_for(|result| !matches!(result, LockResult::Pending))).await {
             Ok(Ok(result)) => result.clone(),
             Ok(Err(_)) | Err(_) => LockResult::Pending,
         }

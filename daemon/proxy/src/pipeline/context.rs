@@ -90,6 +90,10 @@ impl FetchContext {
         head
     }
 
+    pub(super) fn is_head(&self) -> bool {
+        self.request.head.method == Method::HEAD
+    }
+
     /// The client's `Range`.
     pub(super) fn range(&self) -> Option<&HeaderValue> {
         self.unconditional.as_ref().and_then(|_| self.request.head.headers.get(RANGE))

@@ -11,7 +11,7 @@ use crate::route::CacheKey;
 const COUNTERS: usize = 16_384;
 /// The slots of a thread's table. Two keys that share one displace each other.
 const SLOTS: usize = 2048;
-/// One in this many hits goes through the index, so that the entry is not evicted as unused.
+/// The first hit in each tick and one in this many go through the index, so that the entry is not evicted as unused.
 const INDEX_EVERY: u32 = 64;
 
 /// How many caches this process has had.
@@ -50,7 +50,7 @@ impl EntryChanges {
 
     /// Calls `select` with the unpurged variants in memory under a key, if there are any.
     pub(super) fn find<T>(&self, cache: &Cache, key: &CacheKey, select: impl FnOnce(&[Arc<PackedObject>]) -> Option<T>) -> Option<T> {
-        let changes = self.counter(key.hash).load(Ordering::Acquire);
+        let changes = self.counter(key.hash).load(Ordering::Acquire).wrapping_add(cache.tick() as u32);
         RECENT.with_borrow_mut(|slots| {
             let slot = &mut slots[(key.hash >> 64) as usize % SLOTS];
             if let Some(recent) =

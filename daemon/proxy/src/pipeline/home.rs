@@ -44,11 +44,9 @@ const KEEP_ALIVE_MAX: Duration = Duration::from_secs(1);
 /// The most interim responses that wait to be relayed. Further ones are dropped.
 const INTERIMS_MAX: usize = 16;
 
-/// Which home a request goes to, and why.
+/// Why a request goes to its home.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct HomeRoute {
-    /// Each slice of a large file has its own home. That of slice 0 is the URL's.
-    pub(super) slice: u64,
     pub(super) is_refresh: bool,
 }
 
@@ -72,7 +70,7 @@ impl Fetcher {
         }
     }
 
-    /// Whether the slices of a large file come from their homes.
+    /// Whether the slices of a large file may come from a home.
     pub(super) fn has_homes(&self, context: &FetchContext) -> bool {
         self.cluster.get().is_some_and(|cluster| cluster.has_homes(self.reach(context)))
     }
@@ -89,14 +87,14 @@ impl Fetcher {
         if head.headers.contains_key(AUTHORIZATION) || self.changed.contains(key.url_hash()) {
             return None;
         }
-        let home = cluster.home(key.hash, route.slice, self.reach(context))?;
+        let home = cluster.home(key.hash, self.reach(context))?;
         let permit = cluster.fills_out.clone().try_acquire_owned().ok()?;
         let (routed, is_shielded) = (context.request.to_wire(head), context.role.is_shielded);
         let request = HomeRequest { applied: cluster.applied(), routed, is_refresh: route.is_refresh, is_shielded };
         let frame = encode(&(request, WireHeaders::of(&details::to_headers(&head.extensions))));
         // The home may try several upstreams, each for as long as this daemon would.
         let transfer = &context.request.origin.site.transfer;
-        let limit = (transfer.connect_timeout + transfer.first_byte_timeout) * transfer.tries.max(1) + cluster.options.home_wait * 2;
+        let limit = context.request.fetch_timeout() + cluster.options.home_wait * 2;
         let reply = timeout(limit, exchange(cluster, &home, frame, sending)).await.ok().flatten();
         counter!("isochrone_proxy_home_requests_total", "outcome" => if reply.is_some() { "answered" } else { "unanswered" }).increment(1);
         let upstream = format!("{HOME_SCHEME}{}", home.region).into();

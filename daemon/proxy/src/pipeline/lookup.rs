@@ -12,7 +12,7 @@ use super::context::FetchContext;
 use super::outcome::CacheResult;
 use super::storage::{Checkpoint, Storage};
 use crate::cache::{Object, PackedObject};
-use crate::route::{Policy, RequestHead, Route};
+use crate::route::{Policy, RequestHead, Route, RoutedRequest};
 
 /// Entries with a shorter lifetime are never refreshed before they expire.
 const HOT_LIFETIME_MIN: Duration = Duration::from_secs(10);
@@ -53,7 +53,18 @@ fn is_near_expiry(stored: &Stored, now: WallMicros) -> bool {
     stored.age(now) >= stored.lifetime / 5 * 4
 }
 
+fn leave_compression_to_origin(variants: &[Arc<PackedObject>]) -> bool {
+    variants.iter().any(|variant| variant.leaves_compression_to_origin())
+}
+
 impl Storage {
+    /// Makes a request select the origin's compressed variant, if the cached ones show that the proxy cannot compress it (I3).
+    pub(super) fn choose_encoding(&self, request: &mut RoutedRequest) {
+        if self.cache.packed_if_present(&request.key).is_some_and(|entry| leave_compression_to_origin(entry.variants())) {
+            request.request_origin_encoding();
+        }
+    }
+
     /// Looks in memory, and then on disk.
     pub(super) async fn lookup(&self, context: &FetchContext) -> Lookup {
         let key = context.key();
@@ -127,8 +138,15 @@ impl Storage {
         let entry = self.changes.find(&self.cache, &route.key, |variants| {
             // Among variants with different `Vary` headers, several may match.
             variants.iter().all(|variant| variant.varies_like(&variants[0])).then_some(())?;
+            let encodings = if leave_compression_to_origin(variants) { route.origin_encodings(head) } else { None };
             for variant in variants {
-                let matches = |all, name| Some(route.matches_variant(head, name, variant.request_header_value(name))? && all);
+                let matches = |all, name: &[u8]| {
+                    let stored = variant.request_header_value(name);
+                    match encodings {
+                        Some(sent) if name == b"accept-encoding" => Some(stored == Some(sent.as_bytes()) && all),
+                        _ => Some(route.matches_variant(head, name, stored)? && all),
+                    }
+                };
                 if variant.vary().try_fold(true, matches)? {
                     return Some(variant.clone());
                 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   miss ─┬─ the origin failed just now ───────────────────────────> stale entry
-//!         ├─ HEAD, or a precondition ──────────────────────────────> forwarded as sent
+//!         ├─ a precondition ───────────────────────────────────────> forwarded as sent
 //!         ├─ known to be uncacheable ───────> fetch ───────────────> for this client alone
 //!         └─ cache lock ─┬─ acquired ───────> fetch, in a task ────> shared with the waiters
 //!                        └─ held by another ─> wait ───────────────> shared, or looked up again
@@ -12,14 +12,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use http::{HeaderMap, Method, Response, StatusCode};
+use http::{HeaderMap, Response, StatusCode};
 use isochrone_freshness::{OriginErrorKind, selecting_fields, stand_in};
 use tokio::time::timeout;
 
 use super::cache_lock::{CacheLock, LockAttempt, LockResult, LockWaiter};
 use super::cache_status::{CacheStatus, ttl};
 use super::context::FetchContext;
-use super::failure::{OriginFailure, RefreshPauses};
+use super::failure::{OriginFailure, RefreshPauses, is_failure};
 use super::fetch::Fetcher;
 use super::fill::Fill;
 use super::filters::CopyMaker;
@@ -59,10 +59,12 @@ impl MissHandler {
         if let Some(found) = paused.and_then(|failure| self.serve_stale(context, &miss, &failure, &CacheStatus::of(CacheResult::Stale))) {
             return Some(found);
         }
-        if context.request.head.method == Method::HEAD || context.has_preconditions() {
+        let is_uncacheable = self.storage.is_uncacheable(context);
+        // A HEAD goes upstream as a GET and fills the cache, unless the body would be of no use.
+        let wants_no_body = || is_uncacheable || !miss.is_collapsible || context.range().is_some() || context.request.policy.is_pure_rfc;
+        if context.has_preconditions() || context.is_head() && wants_no_body() {
             return Some(Box::pin(self.forward(context, &miss)).await);
         }
-        let is_uncacheable = self.storage.is_uncacheable(context);
         if is_uncacheable || !may_collapse || !miss.is_collapsible {
             return self.fetch_alone(context, &miss, is_uncacheable).await;
         }
@@ -121,7 +123,7 @@ impl MissHandler {
                 && selecting_fields(context.whole_headers(), &object.stored.vary) == object.asked_fields
                 && context.may_use(object)
         };
-        match waiter.result().await {
+        match waiter.result(context.request.lock_timeout()).await {
             LockResult::Filling(fill) if is_for_us(&fill.head) => {
                 let reader = fill.body.reader(0, fill.length);
                 self.fill_or_stale(context, miss, fill, reader, collapsed(CacheResult::Miss)).await
@@ -192,7 +194,14 @@ impl MissHandler {
         let status = CacheStatus::forwarded(CacheResult::Miss, miss.reason);
         match self.fetcher.send_as_sent(context).await {
             Ok(response) => {
-                if let Some(entry) = miss.selected.as_ref().filter(|_| context.request.head.method == Method::HEAD) {
+                if context.is_head()
+                    && let Some(entry) = &miss.selected
+                {
+                    if is_failure(response.head.status)
+                        && let Some(stale) = self.serve_stale(context, miss, &OriginFailure::Status(response.head.status), &status)
+                    {
+                        return stale;
+                    }
                     self.apply_head_response(context, entry, &response, miss.since);
                 }
                 (

@@ -82,7 +82,7 @@ impl Proxy {
         let request = RequestHead::of_simple(request);
         let mut route = table.route(&request, client_info).ok()?;
         let now = self.0.storage.now();
-        let decision = self.0.access.decide(&route, &request, Connection { client_info, verified: None }, now);
+        let decision = self.0.access.decide(&route, &request, Connection { client_info, verified: None, signed_page: None }, now);
         let hit = self.0.fresh_hit(&request, &mut route, &decision, client_info, Requester::Client, now)?;
         hit.write_head(route.policy(), head);
         Some(hit.fast_path_body())
@@ -109,6 +109,7 @@ impl Pipeline {
             Box::new(EsiRequest { sent: *sent, routed: request.clone(), client_info: client_info.clone(), settings })
         });
         let served = if is_cacheable {
+            self.storage.choose_encoding(&mut request);
             match self.access.admit_to_cache(&request.origin).await {
                 Ok(admission) => admission.mark(self.serve_cacheable(&FetchContext::for_client(request, client_info.interim)).await),
                 Err(denial) => return Unassembled::Response(denial.respond(&request, log)),
@@ -127,7 +128,7 @@ impl Pipeline {
         let table = self.table.load();
         let head = RequestHead::of(&parts);
         let now = self.storage.now();
-        let connection = Connection { client_info, verified: parts.extensions.get() };
+        let connection = Connection { client_info, verified: parts.extensions.get(), signed_page: parts.extensions.get() };
         let mut route = table.route(&head, client_info).map(|route| (self.access.decide(&route, &head, connection, now), route));
         if let Ok((decision, route)) = &mut route
             && is_bodiless

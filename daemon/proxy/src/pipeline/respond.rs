@@ -23,9 +23,13 @@ use super::resume::{Resume, ResumeCause};
 use super::slices::{Feed, Slices};
 use super::storage::Storage;
 use crate::body::{self, BodyError, ResponseBody};
-use crate::cache::{Content, Object, PIECE_BYTES_MAX, SliceSet, is_compressible, vary_by_encoding, will_be_compressible};
+use crate::cache::{
+    Content, Object, PIECE_BYTES_MAX, SliceSet, has_compressible_type, is_compressible, vary_by_encoding, will_be_compressible,
+    would_origin_compress,
+};
 use crate::cluster::wire::HomeCopy;
 use crate::details;
+use crate::planted::PlantedBug;
 use crate::route::RoutedRequest;
 use crate::upstream::UpstreamError;
 
@@ -90,8 +94,8 @@ impl Responder {
         }
         let body = match part {
             BodyPart::Empty => body::empty(),
-            // No copy is made of a body that memory has no room for.
-            BodyPart::Whole if stored.is_on_disk() => {
+            // The copy is still being made, or memory has no room for it.
+            BodyPart::Whole if stored.is_on_disk() || is_compressible(&head.headers, &stored) => {
                 compress_stream(&context.request, &self.storage.cache, &mut head, stored.read(0..stored.length))
             }
             BodyPart::Whole => stored.read(0..stored.length),
@@ -114,13 +118,26 @@ impl Responder {
             head.headers.remove(AGE);
         }
         let mut body = match part {
-            BodyPart::Empty => body::empty(),
+            BodyPart::Empty => {
+                // A fill without readers would be abandoned.
+                if context.is_head()
+                    && status.is_stored
+                    && !status.is_collapsed
+                    && let Some(whole) = whole
+                {
+                    tokio::spawn(whole.drain_while_kept());
+                }
+                body::empty()
+            }
             BodyPart::Whole => self.fill_body(context, fill, whole?, 0),
             BodyPart::Range(range) => self.fill_body(context, fill, fill.body.reader(range.start, Some(range.end))?, range.start),
         };
-        if fill.not_stored.is_some() || !fill.is_shared {
+        let gets_copies = context.request.policy.is_compressed && will_be_compressible(&fill.head.fields, fill.length);
+        let is_wanted = gets_copies || fill.not_stored.is_some() || !fill.is_shared || would_origin_compress(&head.headers);
+        if is_wanted && !PlantedBug::FillNotCompressed.is_planted() {
             body = compress_stream(&context.request, &self.storage.cache, &mut head, body);
-        } else if context.request.policy.is_compressed && will_be_compressible(&fill.head.fields, fill.length) {
+        }
+        if gets_copies {
             vary_by_encoding(&mut head.headers);
         }
         Some(finish(context, head, body, status))
@@ -148,7 +165,7 @@ impl Responder {
         feed: Option<Arc<Feed>>,
         mut status: CacheStatus,
     ) -> Option<Served> {
-        let (head, part) = self.head_of(context, &context.request_view(), entry, Some(set.length), &mut status)?;
+        let (mut head, part) = self.head_of(context, &context.request_view(), entry, Some(set.length), &mut status)?;
         let range = match part {
             BodyPart::Empty => return Some(finish(context, head, body::empty(), status)),
             BodyPart::Whole => 0..set.length,
@@ -169,7 +186,11 @@ impl Responder {
                 Some(origin_failed(&context.request, &OriginFailure::NoResponse(UpstreamError::Broken(error.to_string())), status))
             }
             first => {
-                Some(finish(context, head, stream_body(stream::iter(first).chain(BodyStream::new(body)).boxed(), Some(length)), status))
+                let mut body = stream_body(stream::iter(first).chain(BodyStream::new(body)).boxed(), Some(length));
+                if status.is_stored && would_origin_compress(&head.headers) && has_compressible_type(&head.headers) {
+                    body = compress_stream(&context.request, &self.storage.cache, &mut head, body);
+                }
+                Some(finish(context, head, body, status))
             }
         }
     }

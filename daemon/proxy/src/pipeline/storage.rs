@@ -87,7 +87,7 @@ impl Storage {
         if is_invalidated() {
             return Err(NotStored::Purged);
         }
-        let mut stored = self.cache.store(key, object);
+        let mut stored = self.cache.store_variant(key, object, context.request.variants_max());
         // Another thread may have invalidated the URL between the check and the store.
         if is_invalidated() {
             self.cache.invalidate(key);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use http::header::{
     ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, ETAG, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, LAST_MODIFIED, RANGE,
 };
-use http::{HeaderMap, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use hyper::body::Body;
 use isochrone_freshness::{
     ByteRange, Confirmed, ContentRange, Delivery, HeadEffect, NotStored, OriginErrorKind, RequestView, ResponseView, Stored, asker_fields,
@@ -16,7 +16,7 @@ use isochrone_freshness::{
 use super::cache_lock::{CacheLock, LockResult};
 use super::context::{FetchContext, range_header};
 use super::delivery::{BodyPart, apply_conditions, is_event_stream, measure, slice_body};
-use super::esi::mark_template;
+use super::esi::{declares_esi, mark_template};
 use super::failure::{OriginFailure, is_failure};
 use super::fetch::{FetchResult, UpstreamResponse};
 use super::fill::{Fill, FillReader};
@@ -164,7 +164,7 @@ impl Fetch<'_> {
         }
         // Requests that cannot be collapsed skip the home daemon.
         let is_refresh = self.is_background || context.role.is_refresh;
-        let home = (*plan == Plan::Whole && self.lock.is_some()).then_some(HomeRoute { slice: 0, is_refresh });
+        let home = (*plan != Plan::Unconditional && self.lock.is_some()).then_some(HomeRoute { is_refresh });
         let sending = if self.is_background { context.sending_without_interim() } else { context.sending() };
         let mut response = Box::pin(fetcher.get(context, head, sending, home)).await?;
         let needs_length = !matches!(plan, Plan::Range(_)) && !self.is_background && context.range().is_some();
@@ -182,6 +182,14 @@ impl Fetch<'_> {
         }
         if status == StatusCode::NOT_MODIFIED {
             return self.decide_not_modified(plan, response);
+        }
+        // A signed link may be valid for HEAD only.
+        if status == StatusCode::FORBIDDEN && context.is_head() && !self.is_background && *plan != Plan::AsSent {
+            self.end_stale_window();
+            return Step::Retry(Plan::AsSent);
+        }
+        if context.is_head() && *plan == Plan::AsSent {
+            return self.pass(plan, response, None);
         }
         if is_withdrawal(status) {
             self.end_stale_window();
@@ -392,7 +400,7 @@ impl Fetch<'_> {
             response.head.extensions.insert::<PreferredUpstream>(upstream);
         }
         let entry = Object { body: StoredBody::sliced(set), ..new_entry(self.context, stored, &response, since) };
-        let feed = self.handler.slices.open_feed(self.context, set, bytes, response.body);
+        let feed = self.handler.slices.open_feed(set, bytes, response.body);
         Reply::Sliced(self.handler.storage.store(self.context, entry.clone(), since).unwrap_or_else(|_| entry.into()), feed)
     }
 }
@@ -476,8 +484,13 @@ pub(super) fn new_entry(context: &FetchContext, mut stored: Stored, response: &U
 fn renew(context: &FetchContext, entry: &Object, response: &UpstreamResponse, since: Checkpoint) -> Object {
     let mut entry = entry.clone();
     let kept = details::take(&mut entry.stored);
+    let was_template = declares_esi(&entry.stored.surrogate_fields);
     entry.stored = refresh(&context.whole_request_view(), &mut entry.fields, &response.response_view(), &entry.stored, context.options());
     entry.stored.surrogate_fields.extend(kept);
+    // The body still has its tags. An application that responds with 304 has not rendered it, and so does not know.
+    if was_template && !declares_esi(&entry.stored.surrogate_fields) {
+        entry.stored.surrogate_fields.append("surrogate-control", HeaderValue::from_static("content=\"ESI/1.0\""));
+    }
     entry.stored.must_validate |= has_too_many_tags(&entry.fields);
     context.request.extend_stale_windows(&mut entry.stored, &entry.fields);
     let copy = response.head.extensions.get::<HomeCopy>();

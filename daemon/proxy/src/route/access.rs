@@ -117,7 +117,7 @@ impl AccessRule {
         !self.headers.is_empty() || matches!(&self.method, CompiledMethod::Jwt(jwt, _) if !jwt.key_claims.is_empty())
     }
 
-    pub(super) const fn signs_urls(&self) -> bool {
+    pub(crate) const fn signs_urls(&self) -> bool {
         matches!(self.method, CompiledMethod::SignedUrl(_))
     }
 

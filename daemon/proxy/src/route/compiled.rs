@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::header::AUTHORIZATION;
+use http::header::{ACCEPT_ENCODING, AUTHORIZATION};
 use http::{HeaderName, HeaderValue, StatusCode};
 use isochrone_config::{CacheProfile, EsiMode, RouteSettings};
 use xxhash_rust::xxh3::xxh3_64;
@@ -22,6 +22,7 @@ use super::store_guards::StoreGuards;
 use super::target::normalise_query;
 use super::template::{TemplateValues, UrlTemplate};
 use super::visible_headers::{VisibleHeaders, cookie_name};
+use crate::cache::{AcceptedEncodings, Encoding};
 
 /// The path at which a CA fetches the response to its ACME challenge, over plain HTTP.
 pub(crate) const ACME_CHALLENGE: &str = "/.well-known/acme-challenge/";
@@ -41,12 +42,21 @@ pub(crate) struct EsiSettings {
     pub(crate) is_for_all_html: bool,
     /// How long one include may take.
     pub(crate) timeout: Duration,
+    /// Whether a failed include or an invalid tag fails the page.
+    pub(crate) is_strict: bool,
+    /// The most includes of one page, at all depths together.
+    pub(crate) includes_max: usize,
 }
 
 impl EsiSettings {
     fn of(spec: &RouteSettings) -> Option<Self> {
         let mode = spec.esi.filter(|mode| *mode != EsiMode::Off)?;
-        Some(Self { is_for_all_html: mode == EsiMode::Always, timeout: spec.esi_timeout.unwrap_or(Duration::from_secs(30)) })
+        Some(Self {
+            is_for_all_html: mode == EsiMode::Always,
+            timeout: spec.esi_timeout.unwrap_or(Duration::from_secs(30)),
+            is_strict: spec.esi_strict == Some(true),
+            includes_max: spec.esi_max_includes.unwrap_or(10_000) as usize,
+        })
     }
 }
 
@@ -63,6 +73,8 @@ pub(super) struct CompiledRoute {
     pub(super) caches_authorized: bool,
     /// Whether large files are fetched and stored in slices.
     pub(super) uses_slices: bool,
+    pub(super) lock_timeout: Option<Duration>,
+    pub(super) variants_max: Option<usize>,
     pub(super) guards: StoreGuards,
     /// Whether responses that are not `private` tell browsers `no-store`.
     pub(super) is_browser_no_store: bool,
@@ -113,6 +125,18 @@ impl CompiledRoute {
         }
     }
 
+    /// The `Accept-Encoding` with which the origin is asked to compress for a client. It has few forms, because each is a variant.
+    pub(super) fn origin_encodings(&self, accepted: AcceptedEncodings) -> Option<&'static str> {
+        if !self.policy.is_compressed
+            || !accepted.has(Encoding::Gzip)
+            || self.request_headers.iter().any(|(name, _)| name == ACCEPT_ENCODING)
+        {
+            return None;
+        }
+        // ESI reads only gzip.
+        Some(if accepted.has(Encoding::Brotli) && self.esi.is_none() { "gzip, br" } else { "gzip" })
+    }
+
     pub(super) fn signs_urls(&self) -> bool {
         self.access.as_deref().is_some_and(AccessRule::signs_urls)
     }
@@ -133,6 +157,8 @@ impl CompiledRoute {
         Self {
             caches_authorized: spec.cache_authorized.unwrap_or(profile == CacheProfile::Rfc9111 || recipe.counts(&AUTHORIZATION)),
             uses_slices: spec.slices.unwrap_or(true),
+            lock_timeout: spec.lock_timeout,
+            variants_max: spec.max_variants.map(|count| count as usize),
             guards: StoreGuards::new(spec, report),
             is_browser_no_store: spec.browser_no_store == Some(true) && spec.browser_ttl.is_none(),
             is_stale_despite_s_maxage: spec.stale_despite_s_maxage == Some(true),

@@ -20,6 +20,7 @@ use super::spellings::MatchedRule;
 use super::target::TargetPath;
 use super::visible_headers::VisibleHeaders;
 use super::{CacheKey, DirectResponse, Origin, Policy, Table};
+use crate::cache::AcceptedEncodings;
 use crate::client_info::ClientInfo;
 
 /// The result of the route phase. It borrows only the table, so the request can be moved on afterwards.
@@ -108,6 +109,11 @@ impl<'t> Route<'t> {
     /// Whether a redirect would get back parameters that the origin did not see.
     pub(crate) fn restores_parameters(&self, head: &RequestHead<'_>) -> bool {
         self.settings.recipe.query.for_scripts(head.path_and_query().1).next().is_some()
+    }
+
+    /// What [`super::RoutedRequest::request_origin_encoding`] would send for this request.
+    pub(crate) fn origin_encodings(&self, head: &RequestHead<'_>) -> Option<&'static str> {
+        self.settings.origin_encodings(AcceptedEncodings::parse(head.summary.accept_encoding?))
     }
 
     /// Whether a cached variant that was fetched with this value of a request header matches the request. `None` if that takes the full

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicIsize, Ordering};
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Response, StatusCode};
 use isochrone_config::{OriginSpec, Site, SiteAcmeSpec};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::compiled::CompiledRoute;
 use super::headers::{is_impersonal, is_same_variable};
@@ -73,6 +74,16 @@ enum StatusRange {
     Class(u16),
 }
 
+/// The hash that a daemon and its home compare. It differs from that of 0.4.0, which has a home for each slice: requests between the two
+/// releases could go in a circle.
+fn settings_hash(site: &Site, rules: &SiteRules) -> u64 {
+    let mut without_lines = site.clone();
+    without_lines.rules.iter_mut().for_each(|rule| rule.line = None);
+    // These cover the secret values that `Debug` leaves out.
+    let fingerprints: Vec<_> = rules.routes().map(|route| route.fingerprint).collect();
+    xxh3_64(format!("{without_lines:?}{fingerprints:?}").as_bytes())
+}
+
 impl Origin {
     /// Compiles an origin, and adds its errors to `errors`. It shares the routes and rules of `twin`, which must have compiled without
     /// errors, and for which [`Origin::routes_like`] must hold.
@@ -96,7 +107,8 @@ impl Origin {
         let has_identities = subject_header.is_some() || access().any(|access| access.has_identities());
         let mut identity_headers: Vec<_> = access().flat_map(|access| &access.headers).cloned().chain(subject_header).collect();
         identity_headers.dedup();
-        let (spec, settings) = released_form(site, &rules.routes().map(|route| route.fingerprint).collect::<Vec<_>>());
+        let spec = released_form(site);
+        let settings = settings_hash(site, &rules);
         Self {
             identity_headers,
             client_certificates,
@@ -133,9 +145,7 @@ impl Origin {
         // Equality ignores line numbers.
         (self.site == *site).then(|| match self.site.rules.iter().map(|rule| rule.line).eq(site.rules.iter().map(|rule| rule.line)) {
             true => self.clone(),
-            false => {
-                Arc::new(Self { spec: released_form(site, &[]).0, site: site.clone(), line_shift: Arc::default(), ..Self::clone(self) })
-            }
+            false => Arc::new(Self { spec: released_form(site), site: site.clone(), line_shift: Arc::default(), ..Self::clone(self) }),
         })
     }
 

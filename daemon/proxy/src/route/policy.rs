@@ -108,6 +108,7 @@ impl Policy {
         match name {
             "surrogate-key" | "xkey" | "cache-tag" | "cache-tags" | "x-cache-tags" | "x-magento-tags" | "x-tags" => true,
             "purge-cache-tags" | "typo3-pid" | "typo3-sitename" | "surrogate-control" | "x-accel-expires" | "x-reverse-proxy-ttl" => true,
+            "x-drupal-cache-tags" => true,
             // A standard header (RFC 9875), which other caches on the way could use.
             "cache-groups" => !self.is_pure_rfc,
             _ => false,

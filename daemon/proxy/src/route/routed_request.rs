@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::header::{
     ACCEPT_ENCODING, AGE, AUTHORIZATION, CACHE_CONTROL, CONTENT_LOCATION, COOKIE, EXPIRES, HeaderMap, HeaderName, HeaderValue, LOCATION,
-    SET_COOKIE, UPGRADE,
+    RANGE, SET_COOKIE, UPGRADE, VARY,
 };
 use http::request::Parts;
 use http::{Method, Response, StatusCode, Uri, response};
@@ -24,7 +25,7 @@ use super::query::decoded_name;
 use super::target::TargetPath;
 use super::{AccessInput, AccessRule, CacheKey, ClientHeaders, ErrorFormat, Identity, Origin, Policy, RequestHead};
 use crate::body::ResponseBody;
-use crate::cache::AcceptedEncodings;
+use crate::cache::{AcceptedEncodings, vary_by_encoding};
 
 /// The `Cache-Control` of `cache.browsers = "no-store"`.
 pub(crate) const BROWSER_NO_STORE: &str = "no-store, no-cache, must-revalidate, max-age=0";
@@ -112,6 +113,34 @@ impl RoutedRequest {
         self.accept_encoding.as_ref().map(|value| AcceptedEncodings::parse(value.as_bytes())).unwrap_or_default()
     }
 
+    /// Requests the origin's own compression instead of `identity`. Ranges refer to the uncompressed body.
+    pub(crate) fn request_origin_encoding(&mut self) {
+        if let Some(encodings) = self.settings.origin_encodings(self.accepted_encodings())
+            && !self.head.headers.contains_key(RANGE)
+        {
+            self.head.headers.insert(ACCEPT_ENCODING, HeaderValue::from_static(encodings));
+        }
+    }
+
+    fn requests_origin_encoding(&self) -> bool {
+        let Some(sent) = self.head.headers.get(ACCEPT_ENCODING) else { return false };
+        self.uses_cache && sent != "identity" && self.settings.origin_encodings(self.accepted_encodings()).is_some()
+    }
+
+    /// How long a fetch may take until its response headers, with all its tries.
+    pub(crate) fn fetch_timeout(&self) -> Duration {
+        let transfer = &self.origin.site.transfer;
+        (transfer.connect_timeout + transfer.first_byte_timeout) * transfer.tries.max(1)
+    }
+
+    pub(crate) fn lock_timeout(&self) -> Duration {
+        self.settings.lock_timeout.unwrap_or_else(|| self.fetch_timeout())
+    }
+
+    pub(crate) fn variants_max(&self) -> Option<usize> {
+        self.settings.variants_max
+    }
+
     pub(crate) fn esi(&self) -> Option<EsiSettings> {
         self.settings.esi
     }
@@ -179,6 +208,10 @@ impl RoutedRequest {
             set_upgrade(headers, protocol);
         }
         self.mark.sign(headers, response.version);
+        // Other clients may be unable to read this variant. A 304 without `Vary` leaves the stored one as it is.
+        if self.requests_origin_encoding() && (response.status != StatusCode::NOT_MODIFIED || headers.contains_key(VARY)) {
+            vary_by_encoding(headers);
+        }
         if !headers.keys().any(|name| name == LOCATION || name == CONTENT_LOCATION || name == SET_COOKIE) {
             return;
         }

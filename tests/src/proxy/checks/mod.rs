@@ -95,6 +95,8 @@ impl Case<'_> {
         self.check_upstream_requests()?;
         self.check_headers()?;
         self.check_pass_through()?;
+        self.check_response_is_used()?;
+        self.check_compression()?;
         self.check_hit()
     }
 

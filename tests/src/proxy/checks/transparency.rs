@@ -8,7 +8,7 @@ use crate::proxy::message::{FETCH_ID, REQUEST_ID, Upload};
 use crate::proxy::origin::{Fetch, REASON};
 use crate::proxy::resource::{Kind, NON_ASCII_VALUE, Ranges, Resource};
 
-/// According to the manual, a shorter response that is not stored is not compressed.
+/// According to the manual, a shorter response that has no copy yet is not compressed.
 const COMPRESSED_BYTES_MIN: usize = 1_400;
 
 impl Case<'_> {
@@ -70,7 +70,7 @@ impl Case<'_> {
 
     /// A response that was fetched for this client alone is what the client would have got directly.
     pub(super) fn check_pass_through(&self) -> Checked {
-        let Exchange { response, request, .. } = self.exchange;
+        let Exchange { response, .. } = self.exchange;
         let Some(fetch) = self.source().filter(|fetch| fetch.is_for(self.exchange) && !fetch.has_failed()) else { return Ok(()) };
         let may_be_stripped = self.setup.strips_set_cookie() && !self.is_private(&fetch.reply) && !self.bypasses(self.exchange);
         let cookie = fetch.reply.headers.get("Set-Cookie").filter(|_| !may_be_stripped);
@@ -85,7 +85,23 @@ impl Case<'_> {
         let lacks_length = !fetch.request.headers.has("Range") && !response.headers.has("Content-Length");
         let is_unmeasured = direct.status == 206 && lacks_length && (self.resource.length > 1 << 20 || self.setup.has_memory_pressure);
         let is_served = !matches!(direct.status, 206 | 304) || self.has_status(direct.status) || is_unmeasured;
-        require(is_served, Transparency, || format!("it got {}; the origin would have sent {}", response.status, direct.status))?;
+        require(is_served, Transparency, || format!("it got {}; the origin would have sent {}", response.status, direct.status))
+    }
+
+    /// A download that has the file to itself reads the origin's first response to its end, because the link may work only once.
+    pub(super) fn check_response_is_used(&self) -> Checked {
+        let is_alone = self.exchanges.iter().filter(|other| other.began < self.exchange.ended).count() == 1;
+        let got_all = self.own_fetches().next().is_some_and(|fetch| fetch.reply.status == 200 && !fetch.has_failed());
+        if !is_alone || !got_all || self.exchange.ending != Ending::Complete || self.exchange.response.status != 200 {
+            return Ok(());
+        }
+        require(self.own_fetches().count() == 1, Transparency, || "the origin's response was dropped and requested again".to_owned())
+    }
+
+    /// Cached or not, a response is compressed if the origin would have compressed it.
+    pub(super) fn check_compression(&self) -> Checked {
+        let Exchange { response, request, .. } = self.exchange;
+        let direct = self.direct_reply();
         let is_compressible = direct.headers.has("Content-Encoding") && response.status == 200 && request.head.method == "GET";
         // Without memory for an encoder, I6 comes first.
         let is_optional = self.resource.length < COMPRESSED_BYTES_MIN || self.setup.has_memory_pressure || self.setup.never_compresses();

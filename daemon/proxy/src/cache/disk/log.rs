@@ -70,6 +70,11 @@ impl DiskLog {
         self.pages.segments().bytes() + self.bodies.bytes()
     }
 
+    /// Whether eviction is about to begin, or has begun.
+    pub(super) fn is_nearly_full(&self) -> bool {
+        self.bytes() > self.bytes_max / 4 * 3 || self.reader.index.len() > self.entries_max / 4 * 3
+    }
+
     /// Finishes what a crash or a failed write left undone.
     pub(super) fn repair(&mut self) -> io::Result<()> {
         self.pages.repair()?;
@@ -112,8 +117,10 @@ impl DiskLog {
         if let (Some((DiskRecord::Page(_, objects), place)), OtherVariants::Keep) = (last, others) {
             let is_other =
                 |old: &PackedObject| entry.variants().iter().all(|new| new.key_bytes() == old.key_bytes() && !new.is_same_variant(old));
+            // A route may allow more variants than the default.
+            let kept = self.variants_max.max(variants.len()).max(objects.len());
             variants.extend(self.revise(hash, objects, place).0.into_iter().filter(|(old, _)| is_other(old)));
-            variants.truncate(self.variants_max);
+            variants.truncate(kept);
         }
         Ok(self.record_of(hash, variants))
     }
@@ -134,7 +141,7 @@ impl DiskLog {
             body.pieces().iter().for_each(|piece| checksum.update(piece));
             checksum.digest()
         });
-        let is_nearly_full = self.bytes() > self.bytes_max / 4 * 3;
+        let is_nearly_full = self.is_nearly_full();
         let is_kept = |place: &&BodyPlace| self.bodies.has(place.segment) && !(is_nearly_full && self.bodies.is_old(place.segment));
         let known = written.iter().chain(body.disk().map(|on_disk| &on_disk.place));
         if let Some(place) = known.filter(|place| (place.length, place.checksum) == (body.length, checksum)).find(is_kept) {

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! One thread writes and two read; serving threads only look at the queue and the index. Segments are append-only and are removed whole,
-//! oldest first. Whatever is torn, damaged or missing is a miss. When the queue is full a response is not written, and the entry
+//! oldest first, so entries that are in use are written again in time.
+//! Whatever is torn, damaged or missing is a miss. When the queue is full a response is not written, and the entry
 //! that it would have replaced is removed.
 
 mod body;
@@ -29,6 +30,7 @@ mod queue;
 mod read_pool;
 mod reader;
 mod record;
+mod renewal;
 mod segments;
 #[cfg(test)]
 pub(super) mod simulated;
@@ -122,6 +124,17 @@ impl DiskTier {
             self.remove(hash);
         }
         is_queued
+    }
+
+    /// Whether the content of a hash has to be [renewed](Self::renew) to outlast unused entries.
+    pub(super) fn is_aging(&self, hash: u128) -> bool {
+        let renewals = &self.queue.renewals;
+        renewals.has_begun() && self.reader.index.place(hash).is_some_and(|place| renewals.is_due(place))
+    }
+
+    /// Writes the current content of a hash again, if the queue has room.
+    pub(super) fn renew(&self, hash: u128, content: DiskContent) {
+        self.queue.renew(hash, content);
     }
 
     /// Removes the content of a hash. This is never refused.

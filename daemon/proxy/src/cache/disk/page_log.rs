@@ -25,7 +25,7 @@ pub(super) type FooterLine = (u64, u32, u32);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct LogPosition {
     pub(super) segment: u32,
-    offset: u64,
+    pub(super) offset: u64,
 }
 
 /// The segments of records. Every change is also made in the index.

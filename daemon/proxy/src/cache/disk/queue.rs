@@ -10,6 +10,7 @@ use tokio::sync::watch;
 
 use super::super::counted::{MemoryCharge, MemoryLedger};
 use super::super::{DiskReport, PackedEntry, PurgeEpoch, StoredBody};
+use super::renewal::RenewalRounds;
 
 /// Fills are slowed down from this many queued bytes on, by at most [`PACE`] per slice: to 20 MiB/s.
 const PACED_FROM_BYTES: u64 = 4 << 20;
@@ -92,6 +93,7 @@ pub(super) struct WriteQueue {
     is_behind: watch::Sender<bool>,
     capacity: u64,
     ledger: Arc<MemoryLedger>,
+    pub(super) renewals: RenewalRounds,
 }
 
 #[derive(Default)]
@@ -111,7 +113,7 @@ struct QueueState {
 impl WriteQueue {
     pub(super) fn new(capacity: u64, ledger: Arc<MemoryLedger>) -> Self {
         let (synced, is_behind) = (watch::Sender::new(0), watch::Sender::new(false));
-        Self { state: Mutex::default(), wakeup: Condvar::new(), synced, is_behind, capacity, ledger }
+        Self { state: Mutex::default(), wakeup: Condvar::new(), synced, is_behind, capacity, ledger, renewals: RenewalRounds::default() }
     }
 
     /// Queues content. Returns `false` if the queue is full or writing is suspended.
@@ -123,8 +125,17 @@ impl WriteQueue {
         }
         // A queued change may already have removed the other variants.
         let others = replaced.map(|change| change.others).filter(|before| *before == OtherVariants::Remove).unwrap_or(others);
+        self.renewals.count_new(CHANGE_BYTES + content.body_bytes());
         self.put(&mut state, hash, Some(content), others);
         true
+    }
+
+    /// Queues content that is on disk already, unless the hash has a change. It leaves half of the queue to new content.
+    pub(super) fn renew(&self, hash: u128, content: DiskContent) {
+        let mut state = self.state();
+        if !state.is_suspended && state.weight < self.capacity / 2 && !state.changes.contains_key(&hash) {
+            self.put(&mut state, hash, Some(content), OtherVariants::Keep);
+        }
     }
 
     /// Queues the removal of a hash, if it is queued or `is_canonical`.

@@ -294,3 +294,20 @@ async fn slices_outlive_a_restart() {
     assert_eq!(after.load_slice_from_disk(&set, 1).await.expect("it was written").joined(), Some(vec![7; 10].into()));
     assert!(after.slice(&set, 1).is_some() && after.load_slice_from_disk(&set, 0).await.is_none());
 }
+
+#[tokio::test]
+async fn entries_that_are_served_from_memory_outlast_a_turnover_of_the_disk() {
+    let files = Arc::new(SimulatedFiles::default());
+    let open = || Cache::with_files(options(), files.clone(), 16 << 20).expect("simulated files can be read");
+    let cache = open();
+    for at in 0..1_000 {
+        cache.store(&page(at), object(&cache, text(at, 0, 40_000))).expect("it fits");
+        assert!(cache.entry(&page(at % 10)).is_some());
+        cache.sync_purges().await;
+    }
+    drop(cache);
+    let cache = open();
+    for at in 0..20 {
+        assert_eq!(recalled(&cache, &page(at)).await.is_some(), at < 10, "{at}");
+    }
+}

@@ -243,6 +243,11 @@ impl DiskWriter {
 
     fn publish(&self) {
         self.log.publish();
+        if self.log.is_nearly_full()
+            && let Some(end) = self.log.pages.end()
+        {
+            self.queue.renewals.advance(self.log.bytes(), end);
+        }
         self.queue.set_file_bytes(self.log.bytes());
     }
 }

@@ -112,7 +112,7 @@ async fn i7_a_home_that_dies_during_a_refresh_does_not_count_as_a_failed_origin(
 }
 
 #[tokio::test(start_paused = true)]
-async fn h3_each_slice_of_a_large_file_leaves_the_origin_once() {
+async fn h3_a_large_file_reaches_all_regions_from_one_response_of_the_origin() {
     let file: Bytes = (0..9_u32 << 18).flat_map(u32::to_le_bytes).collect();
     let at_origin = file.clone();
     let world = World::new(3, SHIELD, move |request| {
@@ -128,7 +128,7 @@ async fn h3_each_slice_of_a_large_file_leaves_the_origin_once() {
     for daemon in 0..3 {
         assert!(world.get(daemon, "/film").await.body.unwrap() == file);
     }
-    assert_eq!(world.origin_requests(), 9);
+    assert_eq!(world.origin_requests(), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -33,7 +33,12 @@ pub(crate) struct VerifiedConnection {
 pub(in crate::pipeline) struct Connection<'a> {
     pub(in crate::pipeline) client_info: &'a ClientInfo,
     pub(in crate::pipeline) verified: Option<&'a VerifiedConnection>,
+    pub(in crate::pipeline) signed_page: Option<&'a SignedPage>,
 }
+
+/// In the extensions of an ESI include: its page on the same host had a valid signature for the access rule with this id.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::pipeline) struct SignedPage(pub(in crate::pipeline) [u8; 32]);
 
 impl Authenticator {
     /// The response to a CA's request for a challenge that is being validated. It comes before routing, so no rule or site can block it.
@@ -55,7 +60,7 @@ impl Authenticator {
         &self,
         origin: &Origin,
         input: &AccessInput<'_>,
-        Connection { client_info, verified }: Connection<'_>,
+        Connection { client_info, verified, .. }: Connection<'_>,
         now: WallMicros,
     ) -> Result<Option<Arc<Identity>>, AuthDenial> {
         let head = input.head;

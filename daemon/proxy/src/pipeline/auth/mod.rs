@@ -18,7 +18,7 @@ use crate::planted::PlantedBug;
 use crate::route::{AccessInput, AccessRule, CompiledMethod, Identity, PartsDigest, RequestHead, Route, RoutedRequest};
 use crate::service_client::ServiceClient;
 use basic::PasswordChecks;
-pub(super) use connection::Connection;
+pub(super) use connection::{Connection, SignedPage};
 pub(crate) use connection::{HttpsListener, VerifiedConnection};
 pub(super) use denial::AuthDenial;
 
@@ -107,7 +107,9 @@ impl Authenticator {
             Clearance { certificate: self.check_connection(route.origin, &input, connection, now)?, ..Clearance::default() };
         let Some(rule) = route.access() else { return Ok(clearance) };
         if let CompiledMethod::SignedUrl(keys) = &rule.method {
-            check_signature(keys, &input, now)?;
+            if connection.signed_page != Some(&SignedPage(rule.id)) {
+                check_signature(keys, &input, now)?;
+            }
         } else if let Some(verdict) = self.cached_verdict(rule, &input, now) {
             clearance.user.clone_from(&verdict.identity);
         } else {

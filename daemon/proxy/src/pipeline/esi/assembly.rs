@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flate2::write::GzDecoder;
+use futures_util::stream::{self, StreamExt};
 use http::HeaderValue;
 use http_body_util::BodyExt;
 use tokio::task::JoinHandle;
 
 use super::error::{EsiCause, EsiError};
-use super::include::Includer;
+use super::include::{Fragment, Includer};
 use super::parser::{IncludeTag, Parser, Segment};
 use crate::body::ResponseBody;
 
@@ -37,8 +38,12 @@ impl DecodedBody {
         Self { body, encoding: encoding.filter(|encoding| encoding != "identity"), gzip: None, undecoded: Bytes::new() }
     }
 
+    pub(super) fn into_stream(self) -> Fragment {
+        stream::try_unfold(self, |mut body| async move { Ok(body.read().await?.map(|piece| (piece, body))) }).boxed()
+    }
+
     /// The next bytes, which may be none. `None` at the end. It is safe to cancel.
-    pub(super) async fn read(&mut self) -> Result<Option<Bytes>, EsiError> {
+    async fn read(&mut self) -> Result<Option<Bytes>, EsiError> {
         if self.undecoded.is_empty() {
             let Some(frame) = self.body.frame().await else {
                 return Ok(self.gzip.take().map(|gzip| gzip.finish()).transpose().map_err(|_| EsiCause::Encoding)?.map(Bytes::from));
@@ -57,7 +62,7 @@ impl DecodedBody {
 }
 
 /// A fetch that is cancelled when its page is dropped.
-struct FragmentTask(JoinHandle<Result<Bytes, EsiError>>);
+struct FragmentTask(JoinHandle<Result<Fragment, EsiError>>);
 
 impl Drop for FragmentTask {
     fn drop(&mut self) {
@@ -71,7 +76,9 @@ pub(super) struct Assembly {
     /// `None` once it has ended.
     template: Option<DecodedBody>,
     parser: Parser,
-    /// The output in order. `None` stands for the next fragment in `running`.
+    /// The fragment that is being sent.
+    current: Option<Fragment>,
+    /// The output after that, in order. `None` stands for the next fragment in `running`.
     queue: VecDeque<Option<Bytes>>,
     queued_bytes: usize,
     running: VecDeque<FragmentTask>,
@@ -85,11 +92,16 @@ impl Assembly {
             includer,
             template: Some(DecodedBody::new(template, encoding)),
             parser: Parser::default(),
+            current: None,
             queue: VecDeque::new(),
             queued_bytes: 0,
             running: VecDeque::new(),
             waiting: VecDeque::new(),
         }
+    }
+
+    pub(super) fn into_stream(self) -> Fragment {
+        stream::try_unfold(self, |mut assembly| async move { Ok(assembly.next().await?.map(|piece| (piece, assembly))) }).boxed()
     }
 
     /// The next piece, which is never empty. `None` at the end. It is safe to cancel.
@@ -100,20 +112,26 @@ impl Assembly {
             {
                 self.running.push_back(FragmentTask(tokio::spawn(self.includer.clone().include(tag))));
             }
+            while let Some(fragment) = &mut self.current {
+                match fragment.next().await.transpose()? {
+                    Some(piece) if piece.is_empty() => {}
+                    Some(piece) => return Ok(Some(piece)),
+                    None => self.current = None,
+                }
+            }
             if let Some(text) = self.queue.pop_front_if(|piece| piece.is_some()).flatten() {
                 self.queued_bytes -= text.len() + PIECE_OVERHEAD_BYTES;
                 return Ok(Some(text));
             }
-            let (task, template) = (self.running.front_mut(), self.template.as_mut().filter(|_| self.queued_bytes < READ_AHEAD_BYTES));
+            let task = self.running.front_mut();
+            let may_read_ahead = self.queued_bytes < READ_AHEAD_BYTES && self.waiting.len() < PARALLEL_MAX;
+            let template = if may_read_ahead { self.template.as_mut() } else { None };
             tokio::select! {
                 biased;
                 Some(fragment) = async { Some((&mut task?.0).await) } => {
                     self.running.pop_front();
                     self.queue.pop_front();
-                    match fragment.map_err(|_| EsiCause::Body)?? {
-                        fragment if fragment.is_empty() => {}
-                        fragment => return Ok(Some(fragment)),
-                    }
+                    self.current = Some(fragment.map_err(|_| EsiCause::Body)??);
                 }
                 Some(piece) = async { Some(template?.read().await) } => self.parse(piece?)?,
                 else => return Ok(None),
@@ -123,17 +141,20 @@ impl Assembly {
 
     fn parse(&mut self, piece: Option<Bytes>) -> Result<(), EsiError> {
         self.template.take_if(|_| piece.is_none());
-        for segment in self.parser.feed(piece.unwrap_or_default(), self.template.is_none())? {
+        for segment in self.parser.feed(piece.unwrap_or_default(), self.template.is_none()) {
             match segment {
                 Segment::Text(text) => {
                     self.queued_bytes += text.len() + PIECE_OVERHEAD_BYTES;
                     self.queue.push_back(Some(text));
                 }
-                Segment::Include(tag) => {
-                    self.includer.count_include()?;
-                    self.waiting.push_back(tag);
-                    self.queue.push_back(None);
-                }
+                Segment::Include(tag) => match self.includer.count_include() {
+                    Ok(()) => {
+                        self.waiting.push_back(tag);
+                        self.queue.push_back(None);
+                    }
+                    Err(cause) => self.includer.tolerate(cause.into())?,
+                },
+                Segment::Invalid(error) => self.includer.tolerate(error)?,
             }
         }
         Ok(())

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::include::{DEPTH_MAX, FRAGMENT_BYTES_MAX, INCLUDES_MAX};
+use super::include::{DEPTH_MAX, FRAGMENT_BYTES_MAX};
 use crate::body::BodyError;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -22,12 +22,10 @@ pub(super) enum EsiCause {
     Loop,
     #[error("ESI includes are nested more than {DEPTH_MAX} deep")]
     Depth,
-    #[error("the page has more than {INCLUDES_MAX} ESI includes")]
-    Count,
+    #[error("the page has more than {0} ESI includes; raise esi.max_includes")]
+    Count(usize),
     #[error("an ESI fragment has more than {} MiB", FRAGMENT_BYTES_MAX >> 20)]
     Size,
-    #[error("there is no memory for an ESI fragment")]
-    Memory,
     #[error("an ESI include did not end within esi.timeout ({0:?})")]
     Timeout(Duration),
     #[error("an ESI include got status {0}")]

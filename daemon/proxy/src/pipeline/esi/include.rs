@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, StreamExt};
 use http::header::{AUTHORIZATION, CONTENT_ENCODING, COOKIE, HOST};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Request, Response, Uri};
@@ -20,18 +21,20 @@ use crate::body::{self, ResponseBody};
 use crate::cache::Reservation;
 use crate::client_info::{ClientInfo, NoInterim};
 use crate::message::HeaderCase;
+use crate::pipeline::auth::SignedPage;
 use crate::pipeline::context::is_condition_or_range;
 use crate::pipeline::phases::{Requester, Unassembled};
 use crate::pipeline::{Proxy, VerifiedConnection};
 
 /// How deeply includes may be nested. Varnish has the same default.
 pub(super) const DEPTH_MAX: usize = 5;
-/// The most includes of one page, at all depths together.
-pub(super) const INCLUDES_MAX: usize = 256;
-/// The largest fragment, with its own includes. A fragment is sent only once it is complete, so that `alt` can still replace it.
+/// A fragment is buffered up to this size, with its own includes, so that `alt` can still replace it. The rest is streamed.
 pub(super) const FRAGMENT_BYTES_MAX: usize = 8 << 20;
-/// A fragment up to this size is served even when the memory budget is used up.
+/// This much of a fragment is buffered even when the memory budget is used up.
 const UNCOUNTED_BYTES_MAX: usize = 32 << 10;
+
+/// The body of a fragment, in pieces.
+pub(super) type Fragment = BoxStream<'static, Result<Bytes, EsiError>>;
 
 /// What a browser escapes in a URL, besides non-ASCII characters.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
@@ -44,29 +47,47 @@ pub(super) struct Includer {
     chain: Vec<Uri>,
     /// The includes of the whole page so far.
     count: Arc<AtomicUsize>,
+    /// From the page's own route.
+    includes_max: usize,
 }
 
 impl Includer {
     pub(super) fn for_page(proxy: Proxy, request: EsiRequest) -> Self {
-        Self { proxy, chain: vec![request.routed.target.clone()], request, count: Arc::default() }
+        Self {
+            proxy,
+            chain: vec![request.routed.target.clone()],
+            includes_max: request.settings.includes_max,
+            request,
+            count: Arc::default(),
+        }
     }
 
     pub(super) fn count_include(&self) -> Result<(), EsiCause> {
-        if self.count.fetch_add(1, Ordering::Relaxed) < INCLUDES_MAX { Ok(()) } else { Err(EsiCause::Count) }
+        if self.count.fetch_add(1, Ordering::Relaxed) < self.includes_max { Ok(()) } else { Err(EsiCause::Count(self.includes_max)) }
     }
 
-    /// What replaces a tag: `src`, else `alt`, else nothing if the tag allows that.
-    pub(super) fn include(self: Arc<Self>, tag: IncludeTag) -> BoxFuture<'static, Result<Bytes, EsiError>> {
+    /// Logs that a part of the page is left out. With `esi.strict`, it returns the error instead.
+    pub(super) fn tolerate(&self, error: EsiError) -> Result<(), EsiError> {
+        if self.request.settings.is_strict {
+            return Err(error);
+        }
+        self.log_skipped(&error);
+        Ok(())
+    }
+
+    /// What replaces a tag: `src`, else `alt`, else nothing if the tag or the settings allow that.
+    pub(super) fn include(self: Arc<Self>, tag: IncludeTag) -> BoxFuture<'static, Result<Fragment, EsiError>> {
         Box::pin(async move {
             let mut result = self.fetch_in_time(&tag.src).await;
-            if let (Err(error), Some(alt)) = (&result, &tag.alt) {
-                self.log_skipped(error);
+            if let Some(alt) = &tag.alt
+                && result.as_ref().inspect_err(|error| self.log_skipped(error)).is_err()
+            {
                 result = self.fetch_in_time(alt).await;
             }
             match result {
-                Err(error) if tag.is_optional => {
+                Err(error) if tag.is_optional || !self.request.settings.is_strict => {
                     self.log_skipped(&error);
-                    Ok(Bytes::new())
+                    Ok(stream::empty().boxed())
                 }
                 result => result,
             }
@@ -77,7 +98,7 @@ impl Includer {
         crate::account::log_skipped_include(&self.chain[0], &error.to_string());
     }
 
-    async fn fetch_in_time(&self, url: &str) -> Result<Bytes, EsiError> {
+    async fn fetch_in_time(&self, url: &str) -> Result<Fragment, EsiError> {
         let limit = self.request.settings.timeout;
         timeout(limit, Box::pin(self.fetch(url)))
             .await
@@ -85,31 +106,45 @@ impl Includer {
             .map_err(|error| error.at(url))
     }
 
-    async fn fetch(&self, url: &str) -> Result<Bytes, EsiError> {
+    async fn fetch(&self, url: &str) -> Result<Fragment, EsiError> {
         let (url, head) = self.request_for(url)?;
         let client_info = ClientInfo { interim: Arc::new(NoInterim), ..self.request.client_info.clone() };
-        let mut fragment = FragmentBuffer { bytes: Vec::new(), memory: None };
-        let cache = &self.proxy.0.storage.cache;
-        match Box::pin(self.proxy.0.serve(head, body::empty(), client_info, Requester::Include)).await {
+        let fragment = match Box::pin(self.proxy.0.serve(head, body::empty(), client_info, Requester::Include)).await {
             Unassembled::Response(response) => {
                 let (body, encoding) = successful(response)?;
-                let mut body = DecodedBody::new(body, encoding);
-                while let Some(piece) = body.read().await? {
-                    fragment.push(&piece, cache)?;
-                }
+                DecodedBody::new(body, encoding).into_stream()
             }
             Unassembled::Template(template) => {
                 let Template { request, served: (response, status), log } = *template;
                 let (body, encoding) = successful(log.finish(response, status))?;
                 let chain = self.chain.iter().cloned().chain([url]).collect();
-                let nested = Self { proxy: self.proxy.clone(), request: *request, chain, count: self.count.clone() };
-                let mut assembly = Assembly::new(Arc::new(nested), body, encoding);
-                while let Some(piece) = assembly.next().await? {
-                    fragment.push(&piece, cache)?;
-                }
+                let nested = Self {
+                    proxy: self.proxy.clone(),
+                    request: *request,
+                    chain,
+                    count: self.count.clone(),
+                    includes_max: self.includes_max,
+                };
+                Assembly::new(Arc::new(nested), body, encoding).into_stream()
+            }
+        };
+        self.buffer(fragment).await
+    }
+
+    /// Reads a fragment ahead, as far as there is memory for it.
+    async fn buffer(&self, mut fragment: Fragment) -> Result<Fragment, EsiError> {
+        let mut buffer = FragmentBuffer { bytes: Vec::new(), memory: None };
+        while let Some(piece) = fragment.next().await {
+            let piece = piece?;
+            let is_too_large = buffer.bytes.len() + piece.len() > FRAGMENT_BYTES_MAX;
+            if is_too_large && self.request.settings.is_strict {
+                return Err(EsiCause::Size.into());
+            }
+            if is_too_large || !buffer.try_push(&piece, &self.proxy.0.storage.cache) {
+                return Ok(stream::iter([Ok(Bytes::from_owner(buffer)), Ok(piece)]).chain(fragment).boxed());
             }
         }
-        Ok(Bytes::from_owner(fragment))
+        Ok(stream::iter([Ok(Bytes::from_owner(buffer))]).boxed())
     }
 
     /// The absolute URL of an include, and the request for it. Its scheme is the client's: Magento writes `http://` on every site.
@@ -140,6 +175,10 @@ impl Includer {
         head.headers.insert(HOST, HeaderValue::from_str(authority.as_str()).map_err(|_| EsiCause::Url)?);
         sent.extensions.get::<HeaderCase>().inspect(|case| drop(head.extensions.insert((*case).clone())));
         sent.extensions.get::<VerifiedConnection>().inspect(|connection| drop(head.extensions.insert((*connection).clone())));
+        let own_signature = self.request.routed.access().filter(|rule| rule.signs_urls()).map(|rule| SignedPage(rule.id));
+        if is_same_host && let Some(signed) = own_signature.or_else(|| sent.extensions.get().copied()) {
+            head.extensions.insert(signed);
+        }
         Ok((url, head))
     }
 }
@@ -176,15 +215,18 @@ struct FragmentBuffer {
 }
 
 impl FragmentBuffer {
-    fn push(&mut self, piece: &[u8], cache: &crate::cache::Cache) -> Result<(), EsiCause> {
-        if self.bytes.len() + piece.len() > FRAGMENT_BYTES_MAX {
-            return Err(EsiCause::Size);
-        }
-        self.bytes.extend_from_slice(piece);
-        let bytes = self.bytes.capacity() as u64;
+    /// Returns `false` if there is no memory for the piece.
+    fn try_push(&mut self, piece: &[u8], cache: &crate::cache::Cache) -> bool {
+        let length = self.bytes.len() + piece.len();
+        let capacity = length.next_power_of_two();
         self.memory = self.memory.take().or_else(|| cache.reserve(0));
-        let is_counted = self.memory.as_mut().is_some_and(|memory| memory.resize(bytes));
-        if is_counted || self.bytes.len() <= UNCOUNTED_BYTES_MAX { Ok(()) } else { Err(EsiCause::Memory) }
+        let is_counted = self.memory.as_mut().is_some_and(|memory| memory.resize(capacity as u64));
+        if !is_counted && length > UNCOUNTED_BYTES_MAX {
+            return false;
+        }
+        self.bytes.reserve_exact(capacity - self.bytes.len());
+        self.bytes.extend_from_slice(piece);
+        true
     }
 }
 

@@ -39,7 +39,7 @@ use assembly::Assembly;
 use error::EsiError;
 use include::Includer;
 
-/// The response headers wait this long for the page. An include that fails by then gives the client a 502 instead of a truncated body.
+/// The response headers wait this long for the page. A page that fails by then gives the client a 502 instead of a truncated body.
 const HEAD_WAIT: Duration = Duration::from_millis(100);
 /// They wait for at most this much of it.
 const HEAD_WAIT_BYTES: usize = 256 << 10;
@@ -166,10 +166,7 @@ async fn start(mut assembly: Assembly) -> Result<ResponseBody, EsiError> {
             None => is_complete = true,
         }
     }
-    let rest = stream::try_unfold(assembly, async |mut assembly| match assembly.next().await {
-        Ok(piece) => Ok(piece.map(|piece| (piece, assembly))),
-        Err(error) => Err(BodyError::Origin(error.to_string())),
-    });
+    let rest = assembly.into_stream().map(|piece| piece.map_err(|error| BodyError::Origin(error.to_string())));
     let frames = stream::iter(pieces).map(Ok).chain(rest).map(|piece| piece.map(Frame::data));
     Ok(stream_body(frames.fuse().boxed(), is_complete.then_some(length as u64)))
 }

@@ -14,6 +14,8 @@ const TAG_BYTES_MAX: usize = 16 << 10;
 pub(super) enum Segment {
     Text(Bytes),
     Include(IncludeTag),
+    /// Markup that is left out, or that fails the page with `esi.strict`.
+    Invalid(EsiError),
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -40,6 +42,7 @@ enum Token {
     Text(usize),
     Dropped(usize),
     Include(usize, IncludeTag),
+    Invalid(usize, EsiError),
     /// It cannot be told yet.
     Incomplete,
 }
@@ -55,11 +58,11 @@ pub(super) struct Parser {
 
 impl Parser {
     /// Parses the next piece. `is_last` ends the template.
-    pub(super) fn feed(&mut self, piece: Bytes, is_last: bool) -> Result<Vec<Segment>, EsiError> {
+    pub(super) fn feed(&mut self, piece: Bytes, is_last: bool) -> Vec<Segment> {
         let mut input = if self.unread.is_empty() { piece } else { [std::mem::take(&mut self.unread), piece].concat().into() };
         let (mut segments, mut text) = (Vec::new(), 0);
         loop {
-            let token = if text == input.len() { Token::Incomplete } else { self.token(&input[text..], is_last)? };
+            let token = if text == input.len() { Token::Incomplete } else { self.token(&input[text..], is_last) };
             if let Token::Text(length) = token {
                 text += length;
                 continue;
@@ -68,6 +71,10 @@ impl Parser {
             match token {
                 Token::Text(_) | Token::Incomplete => break,
                 Token::Dropped(length) => drop(input.split_to(length)),
+                Token::Invalid(length, error) => {
+                    drop(input.split_to(length));
+                    segments.push(Segment::Invalid(error));
+                }
                 Token::Include(length, tag) => {
                     drop(input.split_to(length));
                     segments.push(Segment::Include(tag));
@@ -76,12 +83,12 @@ impl Parser {
         }
         self.unread = input;
         if is_last && self.state == State::Removing {
-            return Err(EsiCause::Syntax("<esi:remove> is not closed").into());
+            segments.push(Segment::Invalid(EsiCause::Syntax("<esi:remove> is not closed").into()));
         }
-        Ok(segments)
+        segments
     }
 
-    fn token(&mut self, rest: &[u8], is_last: bool) -> Result<Token, EsiError> {
+    fn token(&mut self, rest: &[u8], is_last: bool) -> Token {
         let marker = match self.state {
             State::Markup => return self.markup(rest, is_last),
             State::Verbatim(marker) => marker,
@@ -95,22 +102,22 @@ impl Parser {
                 if is_removing { start } else { start + marker.len() }
             }
             None if is_last => rest.len(),
-            None if rest.len() < marker.len() => return Ok(Token::Incomplete),
+            None if rest.len() < marker.len() => return Token::Incomplete,
             None => rest.len() + 1 - marker.len(),
         };
-        Ok(if is_removing { Token::Dropped(length) } else { Token::Text(length) })
+        if is_removing { Token::Dropped(length) } else { Token::Text(length) }
     }
 
-    fn markup(&mut self, rest: &[u8], is_last: bool) -> Result<Token, EsiError> {
+    fn markup(&mut self, rest: &[u8], is_last: bool) -> Token {
         const STARTS: [&[u8]; 5] = [b"<!--esi", b"<![CDATA[", b"<esi:", b"</esi:", b"-->"];
         let may_start = |byte: &u8| *byte == b'<' || *byte == b'-' && self.is_in_esi_comment;
         match rest.iter().position(may_start) {
             Some(0) => {}
-            start => return Ok(Token::Text(start.unwrap_or(rest.len()))),
+            start => return Token::Text(start.unwrap_or(rest.len())),
         }
-        Ok(match () {
+        match () {
             () if !is_last && STARTS.iter().any(|start| start.len() > rest.len() && start.starts_with(rest)) => Token::Incomplete,
-            () if rest.starts_with(b"<esi:") || rest.starts_with(b"</esi:") => return self.tag(rest, is_last),
+            () if rest.starts_with(b"<esi:") || rest.starts_with(b"</esi:") => self.tag(rest, is_last),
             () if rest.starts_with(b"<!--esi") || rest.starts_with(b"-->") => {
                 self.is_in_esi_comment = rest[0] == b'<';
                 Token::Dropped(if self.is_in_esi_comment { 7 } else { 3 })
@@ -125,16 +132,20 @@ impl Parser {
                 Token::Text(9)
             }
             () => Token::Text(1),
-        })
+        }
     }
 
-    fn tag(&mut self, rest: &[u8], is_last: bool) -> Result<Token, EsiError> {
+    fn tag(&mut self, rest: &[u8], is_last: bool) -> Token {
         let Some(end) = tag_end(&rest[..rest.len().min(TAG_BYTES_MAX)]) else {
-            return match is_last || rest.len() >= TAG_BYTES_MAX {
-                true => Err(EsiCause::Syntax("a tag is not closed, or has more than 16 KiB").into()),
-                false => Ok(Token::Incomplete),
-            };
+            if !is_last && rest.len() < TAG_BYTES_MAX {
+                return Token::Incomplete;
+            }
+            return Token::Invalid(rest.len().min(TAG_BYTES_MAX), EsiCause::Syntax("a tag is not closed, or has more than 16 KiB").into());
         };
+        self.closed_tag(rest, end).unwrap_or_else(|error| Token::Invalid(end + 1, error))
+    }
+
+    fn closed_tag(&mut self, rest: &[u8], end: usize) -> Result<Token, EsiError> {
         let inner = str::from_utf8(&rest[1..end]).map_err(|_| EsiCause::Syntax("a tag is not UTF-8"))?;
         let (inner, is_empty) = inner.strip_suffix('/').map_or((inner, false), |inner| (inner, true));
         let (name, attributes) = inner.split_once(|sign: char| sign.is_ascii_whitespace()).unwrap_or((inner, ""));
@@ -196,9 +207,10 @@ fn unescape(value: &str) -> String {
 pub(super) fn outline(template: &[u8], piece_bytes: usize) -> Result<Vec<u8>, EsiCause> {
     let (mut parser, mut output) = (Parser::default(), Vec::new());
     for (piece, is_last) in template.chunks(piece_bytes).map(|piece| (piece, false)).chain([(&b""[..], true)]) {
-        for segment in parser.feed(Bytes::copy_from_slice(piece), is_last).map_err(|error| error.cause)? {
+        for segment in parser.feed(Bytes::copy_from_slice(piece), is_last) {
             output.extend(match segment {
                 Segment::Text(text) => text.to_vec(),
+                Segment::Invalid(error) => return Err(error.cause),
                 Segment::Include(tag) => format!("[{}|{}|{}]", tag.src, tag.alt.unwrap_or_default(), tag.is_optional).into_bytes(),
             });
         }

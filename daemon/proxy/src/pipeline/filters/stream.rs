@@ -1,16 +1,17 @@
-//! Compresses a response that is not stored, while it streams. Whatever the origin has sent is flushed as soon as it pauses.
+//! Compresses a response that has no compressed copy, while it streams. Whatever the origin has sent is flushed as soon as it pauses.
 
 use std::io::Write;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use http::header::ACCEPT_ENCODING;
 use http::{HeaderMap, Method, StatusCode, response};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame};
 
 use crate::body::{BodyError, ResponseBody};
-use crate::cache::{Cache, Encoding, Reservation, describe, has_compressible_type, vary_by_encoding};
+use crate::cache::{Cache, Encoding, Reservation, describe, has_compressible_type, vary_by_encoding, would_origin_compress};
 use crate::pipeline::esi::is_template;
 use crate::route::RoutedRequest;
 
@@ -29,7 +30,12 @@ pub(in crate::pipeline) fn compress_stream(
 ) -> ResponseBody {
     let has_body = request.head.method != Method::HEAD && !head.status.is_informational() && head.status != StatusCode::PARTIAL_CONTENT;
     let is_long = body.size_hint().exact().is_none_or(|length| length >= LENGTH_MIN);
-    if !request.policy.is_compressed || !has_body || !is_long || is_template(&head.extensions) || !has_compressible_type(&head.headers) {
+    if !request.policy.is_compressed || !has_body || !is_long || is_template(&head.extensions) {
+        return body;
+    }
+    let requested_identity = || request.head.headers.get(ACCEPT_ENCODING).is_some_and(|sent| sent == "identity");
+    let is_wanted = has_compressible_type(&head.headers) || would_origin_compress(&head.headers) && requested_identity();
+    if !is_wanted {
         return body;
     }
     vary_by_encoding(&mut head.headers);

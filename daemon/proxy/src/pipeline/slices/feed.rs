@@ -9,8 +9,8 @@ use tokio::sync::oneshot;
 use super::Slices;
 use crate::body::ResponseBody;
 use crate::cache::{SLICE_BYTES, SliceSet};
-use crate::pipeline::context::FetchContext;
 use crate::pipeline::delivery::BodyCursor;
+use crate::planted::PlantedBug;
 
 /// A load reads past at most this many bytes of the feed. Beyond that it sends its own request.
 const SKIP_BYTES_MAX: u64 = 4 * SLICE_BYTES;
@@ -39,17 +39,8 @@ pub(super) struct FeedTurn {
 
 impl Slices {
     /// Offers a response with these bytes of a file to the file's readers.
-    pub(in crate::pipeline) fn open_feed(
-        self: &Arc<Self>,
-        context: &FetchContext,
-        set: SliceSet,
-        mut bytes: Range<u64>,
-        body: ResponseBody,
-    ) -> Arc<Feed> {
-        if self.fetcher.has_homes(context) {
-            // Later slices come from their own homes, so that the origin sends each only once for the cluster.
-            bytes.end = bytes.end.min(bytes.start.next_multiple_of(SLICE_BYTES) + SLICE_BYTES);
-        }
+    pub(in crate::pipeline) fn open_feed(self: &Arc<Self>, set: SliceSet, bytes: Range<u64>, body: ResponseBody) -> Arc<Feed> {
+        let bytes = if PlantedBug::ResponseDroppedAfterSlice.is_planted() { bytes.start..bytes.start + SLICE_BYTES } else { bytes };
         let (sender, cursor) = oneshot::channel();
         drop(sender.send(BodyCursor::new(body)));
         let feed = Arc::new(Feed { slices: self.clone(), set, next: Mutex::new(NextTurn { unclaimed: bytes, cursor }) });

@@ -64,14 +64,15 @@ impl SliceLoad {
         }
     }
 
-    /// Requests the slice from its home daemon, or else from the origin.
+    /// Requests the slice from the file's home daemon, or else from the origin.
     async fn fetch(&self) -> Result<BodyCursor, BodyError> {
         let SlicedFile { slices, context, entry, set, .. } = &*self.file;
         let mut head = context.upstream_get(range_header(&set.range(self.index)));
         if let Some(upstream) = details::upstream(&entry.stored) {
             head.extensions.insert(upstream);
         }
-        let (sending, route) = (context.sending_without_interim(), HomeRoute { slice: self.index, is_refresh: false });
+        let sending = context.sending_without_interim();
+        let route = HomeRoute { is_refresh: false };
         let from_home = slices.fetcher.fetch_from_home(context, &head, &sending, route).await.and_then(Result::ok);
         let response = match from_home.filter(|response| self.offset_in(response).is_some()) {
             Some(response) => response,

@@ -48,8 +48,10 @@ async fn the_first_cacheable_response_clears_the_uncacheable_marker() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_waits_five_seconds_for_headers_sends_its_own_request() {
-    let site = Site::new(|_| respond(200, "cache-control: max-age=60", "hello").after(Duration::from_secs(20)));
+async fn a_client_sends_its_own_request_after_the_lock_timeout() {
+    let site = Site::configured("cache.lock_timeout = '5s'", |_| {
+        respond(200, "cache-control: max-age=60", "hello").after(Duration::from_secs(20))
+    });
     let slow = tokio::spawn({
         let site = site.clone();
         async move { site.get("/").await }
@@ -219,4 +221,44 @@ async fn no_client_waits_long_for_an_entry_that_keeps_expiring() {
         sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(site.origin_requests(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_page_is_fetched_once_unless_the_lock_timeout_is_shorter() {
+    for (settings, fetches) in [("", 1), ("cache.lock_timeout = '5s'", 50)] {
+        let site = Site::configured(settings, |_| respond(200, "cache-control: max-age=60", "page").after(Duration::from_secs(8)));
+        assert!(get_concurrently(&site, 50, "/").await.iter().all(|got| got.text() == "page"));
+        assert_eq!(site.origin_requests(), fetches);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn head_fills_the_cache_and_gets_stale_responses() {
+    let site = Site::new(|_| respond(200, "cache-control: max-age=60, stale-if-error=600", "page"));
+    for got in join_all((0..3).map(|_| site.fetch("HEAD", "/", ""))).await {
+        assert_eq!((got.text().as_str(), got.header("content-length")), ("", "4"));
+    }
+    assert_eq!(site.get("/").await.text(), "page");
+    assert_eq!(site.origin_requests(), 1);
+    site.origin.change(|_| respond(503, "", "down"));
+    sleep(Duration::from_secs(100)).await;
+    assert_eq!(site.fetch("HEAD", "/", "").await.status, 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_link_that_is_signed_for_head_only_still_works() {
+    let site = Site::new(|request| respond(if request.method == "HEAD" { 200 } else { 403 }, "cache-control: max-age=60", "page"));
+    assert_eq!(site.fetch("HEAD", "/", "").await.status, 200);
+    assert_eq!(site.get("/").await.status, 403);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_number_of_variants_is_a_setting() {
+    for (settings, fetches) in [("", 200), ("cache.max_variants = 100", 100)] {
+        let site = Site::configured(settings, |_| respond(200, "cache-control: max-age=60\nvary: x-country", "page"));
+        for country in (0..100).chain(0..100) {
+            site.fetch("GET", "/", &format!("x-country: {country}")).await;
+        }
+        assert_eq!(site.origin_requests(), fetches);
+    }
 }

@@ -17,10 +17,10 @@ fn site() -> Site {
 async fn compressed(site: &Site, encoding: &str) -> ClientResponse {
     for _ in 0..1000 {
         let got = site.fetch("GET", "/", &format!("accept-encoding: {encoding}")).await;
-        if got.header("content-encoding") == encoding {
+        assert_eq!(got.header("content-encoding"), encoding, "until then it is compressed as it streams");
+        if !got.header("content-length").is_empty() {
             return got;
         }
-        assert_eq!(got.text(), TEXT.repeat(100));
         sleep(Duration::from_millis(10)).await;
     }
     panic!("no copy in {encoding}");
@@ -77,4 +77,33 @@ async fn private_pages_are_compressed_by_the_origin() {
     assert_eq!(site.fetch("GET", "/", "accept-encoding: gzip").await.text(), "packed");
     assert_eq!(site.get("/").await.text(), "plain");
     assert_eq!(site.get("/").await.cache_status(), "isochrone; hit; ttl=60");
+}
+
+#[tokio::test(start_paused = true)]
+async fn i3_the_first_client_and_those_collapsed_with_it_get_compression() {
+    let site = site();
+    for got in futures_util::future::join_all((0..5).map(|_| site.fetch("GET", "/", "accept-encoding: gzip"))).await {
+        assert_eq!(got.header("content-encoding"), "gzip", "{got:?}");
+    }
+    assert_eq!(site.origin_requests(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn i3_what_the_proxy_cannot_compress_is_cached_as_the_origin_compresses_it() {
+    for headers in [
+        "cache-control: max-age=60, no-transform\ncontent-type: text/css",
+        "cache-control: max-age=60\ncontent-type: application/x-protobuf",
+    ] {
+        // The compressed response lacks `Vary`, and still must not reach a client that cannot read it.
+        let site = Site::new(move |request| match request.header("accept-encoding").contains("gzip") {
+            true => respond(200, &format!("{headers}\ncontent-encoding: gzip"), "compressed"),
+            false => respond(200, &format!("{headers}\nvary: Accept-Encoding"), TEXT.repeat(100)),
+        });
+        for accepted in ["gzip", "deflate, gzip", "zstd, gzip;q=0.5"] {
+            assert_eq!(site.get("/").await.text(), TEXT.repeat(100));
+            assert_eq!(site.fetch("GET", "/", &format!("accept-encoding: {accepted}")).await.text(), "compressed");
+            assert_eq!(site.fetch("GET", "/", "accept-encoding: gzip\nrange: bytes=0-2").await.text(), "All");
+        }
+        assert_eq!(site.origin_requests(), 2);
+    }
 }

@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 use std::time::Duration;
 
 use http_body_util::BodyExt;
+use isochrone_auth::signed_url;
 use isochrone_proxy::cache::{Purge, PurgeWhat};
 use isochrone_test_origin::{OriginRequest, Reply};
 use tokio::time::{Instant, sleep};
@@ -84,12 +85,12 @@ fn faulty(request: &OriginRequest) -> Reply {
     }
 }
 
-const GUARDED: &str = "esi = 'on'\n[[origin.rule]]\nmatch.path = '/admin'\nrespond = 403\n\
+const GUARDED: &str = "[[origin.rule]]\nmatch.path = '/admin'\nrespond = 403\n\
     [[origin]]\nhosts = ['other.example', '*']\nupstreams = 'http://origin.internal'";
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_include_is_an_error_with_its_reason_unless_alt_or_onerror_covers_it() {
-    let site = Site::configured(GUARDED, faulty);
+async fn with_strict_a_failed_include_is_an_error_with_its_reason_unless_alt_or_onerror_covers_it() {
+    let site = Site::configured(&format!("esi = {{ mode = 'on', strict = true, max_includes = 256 }}\n{GUARDED}"), faulty);
     for (src, reason) in [
         ("/500", "got status 500"),
         ("/admin", "got status 403"),
@@ -113,7 +114,7 @@ async fn a_failed_include_is_an_error_with_its_reason_unless_alt_or_onerror_cove
 
 #[tokio::test(start_paused = true)]
 async fn an_include_that_never_ends_aborts_the_page_at_the_timeout() {
-    let (site, began) = (Site::configured("esi = { mode = 'on', timeout = '4s' }", faulty), Instant::now());
+    let (site, began) = (Site::configured("esi = { mode = 'on', strict = true, timeout = '4s' }", faulty), Instant::now());
     let error = site.get("/page?src=~/endless~").await.body.unwrap_err().to_string();
     assert!(error.contains("esi.timeout (4s): /endless") && began.elapsed().as_secs() == 4, "{error}");
     assert_eq!(site.get("/page?src=~/endless~+alt=~/ok~").await.text(), "aokb");
@@ -165,5 +166,57 @@ async fn includes_count_only_against_the_rate_limit_of_their_own_rule() {
     let site = Site::configured(&format!("{ESI}\n{limit}"), shop);
     assert_eq!([site.get("/").await.status, site.get("/").await.status, site.get("/").await.status], [200, 200, 429]);
     let site = Site::configured(&format!("{ESI}\n[[origin.rule]]\nmatch.path = '/menu'\n{limit}"), shop);
-    assert_eq!([site.get("/").await.status, site.get("/").await.status, site.get("/").await.status], [200, 200, 502]);
+    for has_menu in [true, true, false] {
+        assert_eq!(site.get("/").await.text().contains("menu"), has_menu);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn by_default_a_failed_include_or_an_invalid_tag_is_left_out() {
+    let site = Site::configured(&format!("{ESI}\n{GUARDED}"), faulty);
+    for src in ["/500", "/admin", "/loop", "/deep", "/choose", "/cut", "/endless", "http://other.example/ok", "file:///ok", ""] {
+        let page = site.get(&format!("/page?src=~{src}~")).await;
+        assert!(page.status == 200 && page.text() == "ab", "{src}: {page:?}");
+    }
+    assert_eq!(site.get("/wide").await.text(), "ok".repeat(300));
+    assert_eq!(site.get("/page?src=~/huge~").await.text().len(), (9 << 20) + 2);
+    site.configure("esi = { mode = 'on', max_includes = 3 }");
+    assert_eq!(site.get("/wide").await.text(), "okokok");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_fragment_is_streamed_when_other_clients_hold_the_memory() {
+    let site =
+        Site::configured(ESI, |request| if request.target == "/" { template(include("/menu")) } else { Reply::fresh("m".repeat(300_000)) });
+    site.get("/").await;
+    let mut unread = Vec::new();
+    for _ in 0..400 {
+        unread.push(site.open(request("GET", "/", "")).await);
+    }
+    assert_eq!(site.get("/").await.text().len(), 300_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_template_stays_one_after_a_304_that_does_not_declare_esi() {
+    let site = Site::configured(ESI, |request| match request.find_header("if-none-match") {
+        Some(_) => Reply::status("304 Not Modified").header("ETag", "\"1\"").header("Surrogate-Control", "max-age=60"),
+        None => shop(request),
+    });
+    for _ in 0..3 {
+        assert!(site.get("/").await.text().starts_with("<p>menu"));
+        sleep(Duration::from_secs(4000)).await;
+    }
+    assert!(site.origin.requests().iter().any(|request| request.find_header("if-none-match").is_some()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn i8_a_signature_covers_the_includes_of_its_page_that_have_the_same_access() {
+    let key = "k".repeat(32);
+    let settings =
+        format!("{ESI}\naccess.signed_url.key = '{key}'\n[[origin.rule]]\nmatch.path = '/me'\naccess.signed_url.key = 'other{key}'");
+    let site = Site::configured(&settings, shop);
+    let link = signed_url::sign(&signed_url::SigningKey::new(key.as_bytes()), "site.example", "/", 4_000_000_000);
+    assert!(site.get(&link).await.text().starts_with("<p>menu"));
+    assert_eq!(site.origin.count("/me"), 0);
+    assert_eq!(site.get("/menu").await.status, 403);
 }
