@@ -6,8 +6,6 @@
 //! | [`RouteSpec`], [`RouteExtensions`] | [`RouteSettings`] |
 //! | [`RuleSpec`], [`RuleMatch`] | [`Rule`], [`Conditions`] |
 //! | a slice of [`SharedSite`] | [`crate::SiteList`] |
-//!
-//! The released types lack the settings that came after 0.4.0, which therefore get their defaults.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -344,6 +342,11 @@ pub struct RouteExtensions {
     pub cors: Option<Arc<CorsSpec>>,
     /// The headers that `security_headers` stands for, with their names in lower case.
     pub security_headers: Option<Arc<BTreeMap<String, String>>>,
+    // Settings that came after 0.4.0. They are only carried, so that a conversion loses nothing.
+    esi_strict: Option<bool>,
+    esi_max_includes: Option<u32>,
+    lock_timeout: Option<Duration>,
+    max_variants: Option<u32>,
 }
 
 impl RouteExtensions {
@@ -366,6 +369,10 @@ impl RouteExtensions {
             access: rule.access.or(base.access),
             cors: rule.cors.or(base.cors),
             security_headers: rule.security_headers.or(base.security_headers),
+            esi_strict: rule.esi_strict.or(base.esi_strict),
+            esi_max_includes: rule.esi_max_includes.or(base.esi_max_includes),
+            lock_timeout: rule.lock_timeout.or(base.lock_timeout),
+            max_variants: rule.max_variants.or(base.max_variants),
         }
     }
 }
@@ -549,6 +556,10 @@ impl From<RouteSettings> for (RouteSpec, RouteExtensions) {
             access: route.access,
             cors: route.cors,
             security_headers: route.security_headers,
+            esi_strict: route.esi_strict,
+            esi_max_includes: route.esi_max_includes,
+            lock_timeout: route.lock_timeout,
+            max_variants: route.max_variants,
         };
         (spec, extensions)
     }
@@ -597,6 +608,9 @@ fn join_route(spec: RouteSpec, extensions: RouteExtensions) -> RouteSettings {
         access: extensions.access,
         cors: extensions.cors,
         security_headers: extensions.security_headers,
-        ..RouteSettings::default()
+        esi_strict: extensions.esi_strict,
+        esi_max_includes: extensions.esi_max_includes,
+        lock_timeout: extensions.lock_timeout,
+        max_variants: extensions.max_variants,
     }
 }
