@@ -1,4 +1,5 @@
 //! Real daemons, compared with Redis in each kind of database.
+#![expect(clippy::disallowed_types, clippy::disallowed_macros, reason = "talks to real processes, and names the database that fails")]
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
@@ -30,7 +31,6 @@ struct Cluster {
 }
 
 impl Cluster {
-    #[expect(clippy::disallowed_methods, reason = "finds the binary")]
     fn start(regions: u8) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         let mut command = Command::new(std::env::var_os("ISOCHRONE_BINARY").expect("ISOCHRONE_BINARY, which tests/oracle/run sets"));

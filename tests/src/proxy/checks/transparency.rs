@@ -7,6 +7,7 @@ use crate::proxy::driver::Exchange;
 use crate::proxy::message::{FETCH_ID, REQUEST_ID, Upload};
 use crate::proxy::origin::{Fetch, REASON};
 use crate::proxy::resource::{Kind, NON_ASCII_VALUE, Ranges, Resource};
+use crate::proxy::setup::CAMPAIGN;
 
 /// According to the manual, a shorter response that has no copy yet is not compressed.
 const COMPRESSED_BYTES_MIN: usize = 1_400;
@@ -57,7 +58,10 @@ impl Case<'_> {
         let Some(source) = self.source() else { return Err((self.transparency(), format!("{FETCH_ID} is missing"))) };
         if status == 301 {
             let is_rewritten = direct.path() != request.head.path();
-            let is_same = is_rewritten || headers.get("Location") == Some(Resource::location(direct));
+            // A marketing parameter that the origin did not get is carried over to the redirect's target.
+            let was_dropped = request.head.query().contains(CAMPAIGN) && !source.request.query().contains(CAMPAIGN);
+            let carried = if was_dropped { format!("&{CAMPAIGN}") } else { String::new() };
+            let is_same = is_rewritten || headers.get("Location") == Some(&format!("{}{carried}", Resource::location(direct)));
             return require(is_same, self.transparency(), || "Location has changed".to_owned());
         }
         let note = headers.get("X-Note").map(|note| note.split_whitespace().collect::<Vec<_>>().join(" "));
