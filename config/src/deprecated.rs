@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::mem::take;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -245,7 +246,10 @@ impl SiteSpec {
         let is_site_protected = needs_credentials(&self.route) == Some(true);
         let mut origin = self.origin.clone();
         for (rule, extensions) in origin.rules.iter_mut().zip(&self.rules) {
-            if needs_credentials(extensions).unwrap_or(is_site_protected) {
+            // Without these, the rule would match other requests, or send them to another server.
+            let Rule { when, route, .. } = &*extensions.later;
+            let is_incomplete = *when != Conditions::default() || route.backend.upstreams.is_some() || route.backend.host.is_some();
+            if is_incomplete || needs_credentials(extensions).unwrap_or(is_site_protected) {
                 rule.route.respond.get_or_insert(403);
             }
         }
@@ -342,38 +346,18 @@ pub struct RouteExtensions {
     pub cors: Option<Arc<CorsSpec>>,
     /// The headers that `security_headers` stands for, with their names in lower case.
     pub security_headers: Option<Arc<BTreeMap<String, String>>>,
-    // Settings that came after 0.4.0. They are only carried, so that a conversion loses nothing.
-    esi_strict: Option<bool>,
-    esi_max_includes: Option<u32>,
-    lock_timeout: Option<Duration>,
-    max_variants: Option<u32>,
+    /// The settings and conditions that came after 0.4.0. They are only carried, so that a conversion loses nothing.
+    later: Box<Rule>,
 }
 
 impl RouteExtensions {
     /// These settings, overridden by those of a rule.
     #[must_use]
     pub fn overlay(&self, rule: &Self) -> Self {
-        let (base, rule) = (self.clone(), rule.clone());
-        Self {
-            forward_cookies: rule.forward_cookies.or(base.forward_cookies),
-            drop_cookies: rule.drop_cookies.or(base.drop_cookies),
-            variant_query: rule.variant_query.or(base.variant_query),
-            statuses: rule.statuses.or(base.statuses),
-            store_if: rule.store_if.or(base.store_if),
-            store_unless: rule.store_unless.or(base.store_unless),
-            echoed_headers: rule.echoed_headers.or(base.echoed_headers),
-            browser_no_store: rule.browser_no_store.or(base.browser_no_store),
-            stale_despite_s_maxage: rule.stale_despite_s_maxage.or(base.stale_despite_s_maxage),
-            esi: rule.esi.or(base.esi),
-            esi_timeout: rule.esi_timeout.or(base.esi_timeout),
-            access: rule.access.or(base.access),
-            cors: rule.cors.or(base.cors),
-            security_headers: rule.security_headers.or(base.security_headers),
-            esi_strict: rule.esi_strict.or(base.esi_strict),
-            esi_max_includes: rule.esi_max_includes.or(base.esi_max_includes),
-            lock_timeout: rule.lock_timeout.or(base.lock_timeout),
-            max_variants: rule.max_variants.or(base.max_variants),
-        }
+        let joined = |extensions: &Self| join_route(RouteSpec::default(), extensions.clone());
+        let (_, mut extensions): (RouteSpec, Self) = joined(self).overlay(&joined(rule)).into();
+        extensions.later.when.clone_from(&rule.later.when);
+        extensions
     }
 }
 
@@ -413,7 +397,7 @@ impl ClusterSpec {
     }
 
     /// The [`SiteSpec::origin`] of each site, which lacks the settings in [`RouteExtensions`]. Whatever needs credentials or a client
-    /// certificate has `respond = 403` here.
+    /// certificate has `respond = 403` here. So has a rule whose conditions or upstreams a [`RuleSpec`] cannot hold.
     #[deprecated(note = "use `site_list`: these origins have no access control, so their protected paths respond with 403")]
     #[must_use]
     pub fn origins(&self) -> &[OriginSpec] {
@@ -433,8 +417,9 @@ impl From<&Site> for SiteSpec {
         let site = site.clone();
         let (route, extensions) = site.route.into();
         let split_rule = |rule: Rule| {
-            let (route, extensions) = rule.route.into();
-            let Conditions { path, method, fields, cookie, query, client } = rule.when;
+            let (route, mut extensions): (RouteSpec, RouteExtensions) = rule.route.into();
+            let Conditions { path, method, fields, cookie, query, client, cookie_values, query_values, is_https } = rule.when;
+            extensions.later.when = Conditions { cookie_values, query_values, is_https, ..Conditions::default() };
             (RuleSpec { line: rule.line, when: RuleMatch { path, method, fields, cookie, query, client }, route }, extensions)
         };
         let (rules, rule_extensions) = site.rules.into_iter().map(split_rule).unzip();
@@ -464,10 +449,11 @@ impl From<&SiteSpec> for Site {
     fn from(spec: &SiteSpec) -> Self {
         let SiteSpec { origin, route, rules, acme, client_certificates } = spec.clone();
         let mut extensions = rules.into_iter();
-        let join_rule = |rule: RuleSpec| Rule {
-            line: rule.line,
-            when: rule.when.into(),
-            route: join_route(rule.route, extensions.next().unwrap_or_default()),
+        let join_rule = |rule: RuleSpec| {
+            let mut extensions = extensions.next().unwrap_or_default();
+            let RuleMatch { path, method, fields, cookie, query, client } = rule.when;
+            let when = Conditions { path, method, fields, cookie, query, client, ..take(&mut extensions.later.when) };
+            Rule { line: rule.line, when, route: join_route(rule.route, extensions) }
         };
         Self {
             name: origin.name,
@@ -506,60 +492,57 @@ impl From<&SharedSite> for Site {
 
 impl From<RuleMatch> for Conditions {
     fn from(RuleMatch { path, method, fields, cookie, query, client }: RuleMatch) -> Self {
-        Self { path, method, fields, cookie, query, client }
+        Self { path, method, fields, cookie, query, client, ..Self::default() }
     }
 }
 
 impl From<RouteSettings> for (RouteSpec, RouteExtensions) {
-    fn from(route: RouteSettings) -> Self {
+    fn from(mut route: RouteSettings) -> Self {
         let spec = RouteSpec {
-            cache: route.cache,
-            ttl: route.ttl,
-            ttl_status: route.ttl_status,
-            browser_ttl: route.browser_ttl,
-            default_ttl: route.default_ttl,
-            set_cookie: route.set_cookie,
-            client_directives: route.client_directives,
-            stale_while_revalidate: route.stale_while_revalidate,
-            stale_if_error: route.stale_if_error,
-            stale_on_disconnect: route.stale_on_disconnect,
-            uncacheable_ttl: route.uncacheable_ttl,
-            object_bytes: route.object_bytes,
-            min_uses: route.min_uses,
-            cache_authorized: route.cache_authorized,
-            slices: route.slices,
-            compress: route.compress,
-            shield: route.shield,
-            rate_limit: route.rate_limit,
-            key: route.key,
-            bypass_cookies: route.bypass_cookies,
-            strip_prefix: route.strip_prefix,
-            rewrite: route.rewrite,
-            redirect: route.redirect,
-            redirect_status: route.redirect_status,
-            respond: route.respond,
-            request_fields: route.request_headers.0,
-            response_fields: route.response_headers,
+            cache: take(&mut route.cache),
+            ttl: take(&mut route.ttl),
+            ttl_status: take(&mut route.ttl_status),
+            browser_ttl: take(&mut route.browser_ttl),
+            default_ttl: take(&mut route.default_ttl),
+            set_cookie: take(&mut route.set_cookie),
+            client_directives: take(&mut route.client_directives),
+            stale_while_revalidate: take(&mut route.stale_while_revalidate),
+            stale_if_error: take(&mut route.stale_if_error),
+            stale_on_disconnect: take(&mut route.stale_on_disconnect),
+            uncacheable_ttl: take(&mut route.uncacheable_ttl),
+            object_bytes: take(&mut route.object_bytes),
+            min_uses: take(&mut route.min_uses),
+            cache_authorized: take(&mut route.cache_authorized),
+            slices: take(&mut route.slices),
+            compress: take(&mut route.compress),
+            shield: take(&mut route.shield),
+            rate_limit: take(&mut route.rate_limit),
+            key: take(&mut route.key),
+            bypass_cookies: take(&mut route.bypass_cookies),
+            strip_prefix: take(&mut route.strip_prefix),
+            rewrite: take(&mut route.rewrite),
+            redirect: take(&mut route.redirect),
+            redirect_status: take(&mut route.redirect_status),
+            respond: take(&mut route.respond),
+            request_fields: take(&mut route.request_headers.0),
+            response_fields: take(&mut route.response_headers),
         };
         let extensions = RouteExtensions {
-            forward_cookies: route.forward_cookies,
-            drop_cookies: route.drop_cookies,
-            variant_query: route.variant_query,
-            statuses: route.statuses,
-            store_if: route.store_if,
-            store_unless: route.store_unless,
-            echoed_headers: route.echoed_headers,
-            browser_no_store: route.browser_no_store,
-            stale_despite_s_maxage: route.stale_despite_s_maxage,
-            esi: route.esi,
-            esi_timeout: route.esi_timeout,
-            access: route.access,
-            cors: route.cors,
-            security_headers: route.security_headers,
-            esi_strict: route.esi_strict,
-            esi_max_includes: route.esi_max_includes,
-            lock_timeout: route.lock_timeout,
-            max_variants: route.max_variants,
+            forward_cookies: take(&mut route.forward_cookies),
+            drop_cookies: take(&mut route.drop_cookies),
+            variant_query: take(&mut route.variant_query),
+            statuses: take(&mut route.statuses),
+            store_if: take(&mut route.store_if),
+            store_unless: take(&mut route.store_unless),
+            echoed_headers: take(&mut route.echoed_headers),
+            browser_no_store: take(&mut route.browser_no_store),
+            stale_despite_s_maxage: take(&mut route.stale_despite_s_maxage),
+            esi: take(&mut route.esi),
+            esi_timeout: take(&mut route.esi_timeout),
+            access: take(&mut route.access),
+            cors: take(&mut route.cors),
+            security_headers: take(&mut route.security_headers),
+            later: Box::new(Rule { route, ..Rule::default() }),
         };
         (spec, extensions)
     }
@@ -608,9 +591,6 @@ fn join_route(spec: RouteSpec, extensions: RouteExtensions) -> RouteSettings {
         access: extensions.access,
         cors: extensions.cors,
         security_headers: extensions.security_headers,
-        esi_strict: extensions.esi_strict,
-        esi_max_includes: extensions.esi_max_includes,
-        lock_timeout: extensions.lock_timeout,
-        max_variants: extensions.max_variants,
+        ..extensions.later.route
     }
 }

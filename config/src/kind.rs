@@ -65,7 +65,7 @@ pub enum Kind {
     },
     /// One of these numbers.
     Code(&'static [u64]),
-    /// An HTML page, inline or as a file path.
+    /// A response body. In a map it is an HTML page, inline or as a file path.
     Page,
     /// A table.
     Table {
@@ -110,14 +110,18 @@ impl Kind {
             Self::List { item, max } => format!("a list of at most {max} distinct values, each {}", item.allowed()),
             Self::OneOrMore { item, max } => format!("{}; or a list of at most {max} distinct such values", item.allowed()),
             Self::Code(codes) => format!("one of {}, without quotes", codes.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")),
-            Self::Page => "the path of an HTML file, or inline HTML that begins with \"<\"".to_owned(),
+            Self::Page => "a text of at most 64 KiB, in quotes".to_owned(),
             Self::Table { fields, short } => {
                 let alone = short.and_then(|name| fields.iter().find(|field| field.path == name));
                 let alone = alone.map(|field| format!("{}; or ", field.kind.allowed())).unwrap_or_default();
                 format!("{alone}a table with the fields {}", names(fields))
             }
             Self::Map { name, item, max } => {
-                format!("a table of at most {max} entries: each name {}, each value {}", name.allowed(), item.allowed())
+                let value = match item {
+                    Self::Page => "the path of an HTML file, or inline HTML that begins with \"<\"".to_owned(),
+                    other => other.allowed(),
+                };
+                format!("a table of at most {max} entries: each name {}, each value {value}", name.allowed())
             }
             Self::Tables(fields) => format!("at most {} tables with the fields {}", Self::tables_max(fields), names(fields)),
         }

@@ -57,6 +57,7 @@ mod node_keys;
 mod origin;
 mod origin_keys;
 mod origin_rules;
+mod placeholder;
 mod presets;
 mod problem;
 mod proxy_keys;
@@ -102,7 +103,7 @@ pub use origin::{
 pub use problem::{Fault, Origin, Problem, Problems};
 pub use ranges::{AddressRanges, PRIVATE_RANGES};
 pub use redis_keys::{RedisDatabaseSpec, RedisSettings};
-pub use route::{EsiMode, RouteSettings, SecretHeaders};
+pub use route::{BackendSettings, EsiMode, RouteSettings, SecretHeaders};
 pub use schema::{KeySpec, Reload, Schema, Section};
 pub use settings::{
     AccessLog, AccessLogFormat, Admin, Auth, AuthMode, Council, Emulation, FRAME_EXTRA, Http, IdentityFiles, Limits, Link, Log, LogFormat,
@@ -122,5 +123,6 @@ pub use value::{Field, Row, Secret, Value};
 /// Plumbing for the other crates of this workspace. It is not a supported API.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::placeholder::{Placeholder, TemplateToken, template_tokens};
     pub use crate::site::ListedSite;
 }

@@ -14,7 +14,7 @@ use crate::strict::{StrictReader, default_of, join, snippet};
 use crate::units::respell_for_older_releases;
 use crate::value::{Field, HIDDEN, Row, Value, from_toml};
 
-/// The maximum size of an HTML page read from a file, in bytes.
+/// The maximum size of a fixed response, and of an HTML page read from a file, in bytes.
 const PAGE_BYTES_MAX: u64 = 1 << 16;
 
 /// The expected kind of a value, and whether to hide it in errors.
@@ -22,15 +22,17 @@ const PAGE_BYTES_MAX: u64 = 1 << 16;
 pub(crate) struct ExpectedValue {
     pub(crate) kind: &'static Kind,
     pub(crate) is_secret: bool,
+    /// Whether it is inside a list or map.
+    is_item: bool,
 }
 
 impl ExpectedValue {
     pub(crate) fn by(key: &'static KeySpec) -> Self {
-        Self { kind: &key.kind, is_secret: key.secret }
+        Self { kind: &key.kind, is_secret: key.secret, is_item: false }
     }
 
     const fn item(self, kind: &'static Kind) -> Self {
-        Self { kind, ..self }
+        Self { kind, is_item: true, ..self }
     }
 
     fn is_hidden(self) -> bool {
@@ -61,7 +63,8 @@ impl StrictReader<'_> {
             (Kind::Table { fields, .. }, DeValue::Table(table)) => self.table(fields, path, table, &value.span()),
             (Kind::Table { fields, short: Some(name) }, _) => self.short_table(wanted, fields, name, path, value),
             (Kind::Map { .. }, DeValue::Table(table)) => self.map(wanted, path, table, &value.span()),
-            (Kind::Page, DeValue::String(text)) => self.page(path, &value.span(), text),
+            (Kind::Page, DeValue::String(text)) if wanted.is_item => self.page(path, &value.span(), text),
+            (Kind::Page, DeValue::String(text)) if text.len() as u64 <= PAGE_BYTES_MAX => Some(Value::Text(text.to_string())),
             (kind, typed) => {
                 if let (Kind::Span { .. } | Kind::AutoSpan { .. }, DeValue::String(text)) = (kind, typed)
                     && let Some(respelled) = respell_for_older_releases(text)

@@ -17,6 +17,7 @@ static ADDRESS_SOURCE: Kind = Kind::Text(Shape::AddressSource);
 static METHOD: Kind = Kind::Text(Shape::Method);
 static PATH_PATTERN: Kind = Kind::Text(Shape::PathPattern);
 static PATTERN: Kind = Kind::Text(Shape::Pattern);
+const VALUE_PATTERNS: Kind = Kind::Map { name: Shape::Label, item: &PATTERN, max: 32 };
 static PAGE: Kind = Kind::Page;
 static UPSTREAM: Kind = Kind::Table { fields: UPSTREAM_FIELDS, short: Some("url") };
 
@@ -119,6 +120,11 @@ static MATCH: &[KeySpec] = &[
     .example("{ X-Requested-With = \"*\" }"),
     KeySpec::new("cookie", PATTERNS, "Matches if one of these cookies is present.").example("session"),
     KeySpec::new("query", PATTERNS, "Matches if one of these query parameters is present.").example("preview"),
+    KeySpec::new("cookie_value", VALUE_PATTERNS, "Matches if each of these cookies is present and its value matches the pattern.")
+        .example("{ beta = \"1\" }"),
+    KeySpec::new("query_value", VALUE_PATTERNS, "Matches if each of these query parameters is present and its value matches the pattern.")
+        .example("{ action = \"edit\" }"),
+    KeySpec::new("scheme", Kind::Choice(&["http", "https"]), "Matches if the client uses this scheme.").example("http"),
     KeySpec::new("client", RANGES, "Matches if the client's address is in one of these ranges.").example("10.0.0.0/8"),
 ];
 
@@ -290,7 +296,29 @@ const CONDITIONS: &[KeySpec] = &[KeySpec::new(
 )
 .example("{ path = \"/api/*\", cookie = \"session\" }")];
 
-pub(crate) static RULE: [KeySpec; CONDITIONS.len() + ROUTE.len()] = joined(CONDITIONS, ROUTE);
+/// The origin's settings for upstreams that a rule can override. Here they have no defaults.
+pub(crate) const BACKEND: &[KeySpec] = &[
+    KeySpec::new(
+        "upstreams",
+        Kind::OneOrMore { item: &UPSTREAM, max: 256 },
+        "The servers for this rule's requests. The origin's settings for connections, retries and TLS apply to them too.",
+    )
+    .example("[\"http://api.internal:4000\"]"),
+    KeySpec::new(
+        "health",
+        Kind::Table { fields: HEALTH, short: Some("path") },
+        "Active health checks for this rule. The origin's checks do not apply to a rule's own upstreams.",
+    )
+    .example("\"/api/health\""),
+    KeySpec::new("host", Kind::Text(Shape::Host), "Overrides the origin's host.").example("api.internal"),
+    KeySpec::new("connect_timeout", WAIT, "Overrides the origin's connect_timeout.").example("10s"),
+    KeySpec::new("first_byte_timeout", WAIT, "Overrides the origin's first_byte_timeout.").example("5min"),
+    KeySpec::new("between_bytes_timeout", WAIT, "Overrides the origin's between_bytes_timeout.").example("5min"),
+];
+
+const RULE_ONLY: [KeySpec; CONDITIONS.len() + BACKEND.len()] = joined(CONDITIONS, BACKEND);
+
+pub(crate) static RULE: [KeySpec; RULE_ONLY.len() + ROUTE.len()] = joined(&RULE_ONLY, ROUTE);
 
 const RULES: &[KeySpec] = &[KeySpec::new(
     "rule",

@@ -44,12 +44,14 @@ pub(crate) fn origin_problems(file: &Path, rows: &[Row]) -> Vec<Problem> {
         let mut check = |place: Option<TablePath<'_>>, rules: fn(&Row) -> Vec<BrokenRule>| {
             problems.extend(place.iter().flat_map(|place| place.check(file, rules)));
         };
-        check(Some(origin.clone()), upstream_rules);
         check(origin.below("tls"), tls_rules);
         check(Some(origin.clone()), site_acme_rules);
         check(origin.below("acme"), on_demand_rules);
         let rules = row.tables("rule").enumerate().map(|(j, row)| TablePath { path: format!("origin[{i}].rule[{j}]"), row });
         for route in std::iter::once(origin.clone()).chain(rules) {
+            check(Some(route.clone()), upstream_rules);
+            check(Some(route.clone()), respond_rules);
+            check(route.below("cache"), vary_rules);
             check(route.below("key").and_then(|key| key.below("query")), query_rules);
             check(route.below("request"), field_rules);
             check(route.below("response"), field_rules);
@@ -102,17 +104,38 @@ fn duplicate_names(file: &Path, rows: &[Row]) -> Vec<Problem> {
     rows.iter().enumerate().filter(|(_, row)| is_taken(row)).map(blame).collect()
 }
 
-fn upstream_rules(origin: &Row) -> Vec<BrokenRule> {
+fn upstream_rules(route: &Row) -> Vec<BrokenRule> {
     let mut broken = Vec::new();
-    let mut urls: Vec<&str> = origin.tables("upstreams").filter_map(|upstream| upstream.text("url")).collect();
+    let mut urls: Vec<&str> = route.tables("upstreams").filter_map(|upstream| upstream.text("url")).collect();
     urls.sort_unstable();
     if let Some(twice) = urls.windows(2).find(|pair| pair[0] == pair[1]) {
         broken.push(("upstreams", format!("{} is listed twice: list it once and give it a weight", twice[0])));
     }
-    if origin.tables("upstreams").all(|upstream| upstream.boolean("backup") == Some(true)) {
+    if route.fields.contains_key("upstreams") && route.tables("upstreams").all(|upstream| upstream.boolean("backup") == Some(true)) {
         broken.push(("upstreams", "at least one upstream must not be a backup".to_owned()));
     }
     broken
+}
+
+fn respond_rules(route: &Row) -> Vec<BrokenRule> {
+    match (route.count::<u16>("respond"), route.text("respond_body")) {
+        (Some(status @ (204 | 205 | 304)), Some(_)) => vec![("respond_body", format!("a response with status {status} has no body"))],
+        _ => Vec::new(),
+    }
+}
+
+fn vary_rules(cache: &Row) -> Vec<BrokenRule> {
+    let refuse = |name: &String| {
+        let reason = match name.as_str() {
+            "cookie" => "ignoring Cookie would show one user's page to another: remove the cookies with key.cookies instead",
+            "authorization" => "ignoring Authorization would show one user's page to another",
+            "accept-encoding" => "ignoring Accept-Encoding would give clients encodings that they cannot read",
+            "*" => "name each header to ignore",
+            _ => return None,
+        };
+        Some(("ignore_vary", reason.to_owned()))
+    };
+    cache.texts("ignore_vary").iter().filter_map(refuse).collect()
 }
 
 fn tls_rules(tls: &Row) -> Vec<BrokenRule> {

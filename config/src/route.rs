@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::access::{AccessSpec, CorsSpec};
-use crate::origin::{CacheKeySpec, RateLimitSpec, SetCookieSpec};
+use crate::origin::{CacheKeySpec, HealthSpec, RateLimitSpec, SetCookieSpec, UpstreamSpec};
 use crate::units::ByteSize;
 
 /// Settings for request handling. In a rule, `None` inherits the origin's setting. In an origin, it means the default.
@@ -55,9 +55,9 @@ pub struct RouteSettings {
     pub bypass_cookies: Option<Vec<String>>,
     /// Removed from the front of the path.
     pub strip_prefix: Option<String>,
-    /// The new path; `{path}` and `{query}` stand for the old ones.
+    /// The new path, with placeholders.
     pub rewrite: Option<String>,
-    /// Redirects to this URL. `{host}`, `{path}` and `{query}` expand to those of the request.
+    /// Redirects to this URL, with placeholders.
     pub redirect: Option<String>,
     /// The status of that redirect.
     pub redirect_status: Option<u16>,
@@ -103,6 +103,36 @@ pub struct RouteSettings {
     pub cors: Option<Arc<CorsSpec>>,
     /// The headers that `security_headers` stands for, with their names in lower case.
     pub security_headers: Option<Arc<BTreeMap<String, String>>>,
+    /// The body for `respond`.
+    pub respond_body: Option<String>,
+    /// `request.body_bytes`: the largest request body. Zero for no limit.
+    pub body_bytes: Option<ByteSize>,
+    /// Whether requests appear in the access log.
+    pub log: Option<bool>,
+    /// `cache.ignore_vary`: request headers that select no variant, although `Vary` names them.
+    pub ignore_vary: Option<Vec<String>>,
+    /// `key.client_ip`: whether each client address has its own cache entries. `None`: if `{client_ip}` goes upstream.
+    pub key_client_ip: Option<bool>,
+    /// Where a rule's requests go. An origin has these settings in [`crate::Site`] instead.
+    pub backend: BackendSettings,
+}
+
+/// A rule's own upstreams, `Host` and timeouts. `None` inherits the origin's setting.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct BackendSettings {
+    /// `upstreams`.
+    pub upstreams: Option<Vec<UpstreamSpec>>,
+    /// `health`. A rule with `upstreams` does not inherit it.
+    pub health: Option<HealthSpec>,
+    /// `host`.
+    pub host: Option<String>,
+    /// `connect_timeout`.
+    pub connect_timeout: Option<Duration>,
+    /// `first_byte_timeout`.
+    pub first_byte_timeout: Option<Duration>,
+    /// `between_bytes_timeout`.
+    pub between_bytes_timeout: Option<Duration>,
 }
 
 impl RouteSettings {
@@ -157,6 +187,12 @@ impl RouteSettings {
             access: rule.access.or(base.access),
             cors: rule.cors.or(base.cors),
             security_headers: rule.security_headers.or(base.security_headers),
+            respond_body: if rule.respond.is_some() { rule.respond_body } else { rule.respond_body.or(base.respond_body) },
+            body_bytes: rule.body_bytes.or(base.body_bytes),
+            log: rule.log.or(base.log),
+            ignore_vary: rule.ignore_vary.or(base.ignore_vary),
+            key_client_ip: rule.key_client_ip.or(base.key_client_ip),
+            backend: overlay_backend(base.backend, rule.backend),
         }
     }
 
@@ -171,6 +207,17 @@ fn overlay_headers(mut base: BTreeMap<String, String>, rule: BTreeMap<String, St
     base.retain(|name, _| !rule.keys().any(|other| other.eq_ignore_ascii_case(name)));
     base.extend(rule);
     base
+}
+
+fn overlay_backend(base: BackendSettings, rule: BackendSettings) -> BackendSettings {
+    BackendSettings {
+        health: if rule.upstreams.is_some() { rule.health } else { rule.health.or(base.health) },
+        upstreams: rule.upstreams.or(base.upstreams),
+        host: rule.host.or(base.host),
+        connect_timeout: rule.connect_timeout.or(base.connect_timeout),
+        first_byte_timeout: rule.first_byte_timeout.or(base.first_byte_timeout),
+        between_bytes_timeout: rule.between_bytes_timeout.or(base.between_bytes_timeout),
+    }
 }
 
 fn overlay_key(base: CacheKeySpec, rule: CacheKeySpec) -> CacheKeySpec {

@@ -84,6 +84,12 @@ static CACHE: &[KeySpec] = &[
     .example("5s"),
     KeySpec::new("max_variants", count(1, 1024), "The most variants that Vary selects under one cache key. Defaults to 64.").example("256"),
     KeySpec::new(
+        "ignore_vary",
+        Kind::OneOrMore { item: &FIELD_NAME, max: 32 },
+        "Request headers that select no variant, although the origin names them in Vary. The origin still gets them.",
+    )
+    .example("User-Agent"),
+    KeySpec::new(
         "authorization",
         Kind::Choice(&["pass", "cache"]),
         "How requests with an Authorization header are handled. \"pass\" sends them to the origin. \"cache\" lets them share cached \
@@ -200,6 +206,13 @@ static KEY: &[KeySpec] = &[
     KeySpec::new("headers", Kind::OneOrMore { item: &FIELD_NAME, max: 32 }, "The request headers that are part of the cache key.")
         .example("X-Store"),
     KeySpec::new(
+        "client_ip",
+        Kind::Bool,
+        "Whether each client address has its own cache entries. Defaults to true if request.set or rewrite has {client_ip}. Set it to false \
+         if cacheable responses do not depend on the address.",
+    )
+    .example("false"),
+    KeySpec::new(
         "device",
         Kind::Bool,
         "Whether mobile and desktop clients have separate cache entries. The origin receives the device class in X-Device.",
@@ -247,18 +260,24 @@ static REQUEST: &[KeySpec] = &[
     KeySpec::new(
         "set",
         Kind::Map { name: Shape::FreeFieldName, item: &FIELD_VALUE, max: 64 },
-        "Headers to set. They replace the client's headers of the same name.",
+        "Headers to set. They replace the client's headers of the same name. Values may have placeholders, such as {client_ip}.",
     )
     .secret()
     .example("{ X-Site = \"shop\" }"),
     KeySpec::new("remove", Kind::OneOrMore { item: &FREE_FIELD_NAME, max: 64 }, "Headers to remove.").default(""),
+    KeySpec::new(
+        "body_bytes",
+        bytes(ByteSize::bytes(0), ByteSize::gib(1 << 20)),
+        "The maximum size of a request body. Larger requests get 413. The default, 0B, means no limit.",
+    )
+    .example("20MiB"),
 ];
 
 static RESPONSE: &[KeySpec] = &[
     KeySpec::new(
         "set",
         Kind::Map { name: Shape::FreeFieldName, item: &FIELD_VALUE, max: 64 },
-        "Headers to set. They replace the origin's headers of the same name.",
+        "Headers to set. They replace the origin's headers of the same name. Values may have placeholders, such as {cache_status}.",
     )
     .example("{ X-Frame-Options = \"DENY\" }"),
     KeySpec::new("remove", Kind::OneOrMore { item: &FREE_FIELD_NAME, max: 64 }, "Headers to remove.").default(""),
@@ -355,7 +374,15 @@ const HANDLING: &[KeySpec] = &[
     )
     .example("301"),
     KeySpec::new("respond", count(200, 599), "Responds with this status code, without contacting the origin.").example("403"),
-    KeySpec::new("request", table(REQUEST), "Changes to the headers of requests sent to the origin.")
+    KeySpec::new(
+        "respond_body",
+        Kind::Page,
+        "The body for respond, which then defaults to 200. It is plain text, unless response.set has a Content-Type.",
+    )
+    .example("\"ok\""),
+    KeySpec::new("log", Kind::Bool, "Whether requests appear in the access log. Metrics count them either way. Defaults to true.")
+        .example("false"),
+    KeySpec::new("request", table(REQUEST), "Changes to the headers of requests sent to the origin, and a limit on their bodies.")
         .example("{ set = { X-Site = \"shop\" }, remove = [\"X-Debug\"] }"),
     KeySpec::new("response", table(RESPONSE), "Changes to the headers of responses sent to clients.")
         .example("{ set = { X-Frame-Options = \"DENY\" }, remove = [\"Server\"] }"),

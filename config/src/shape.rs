@@ -64,7 +64,7 @@ pub enum Shape {
     Status,
     /// The status code of an error, or `4xx` or `5xx`.
     ErrorStatus,
-    /// A path in which `{host}`, `{path}` and `{query}` expand to those of the request.
+    /// A path with placeholders, such as `{path}`.
     PathTemplate,
     /// A URL or path with the same placeholders.
     UrlTemplate,
@@ -118,10 +118,12 @@ impl Shape {
             Self::Status => "a status code such as 404",
             Self::ErrorStatus => "the status code of an error such as 502, or \"4xx\" or \"5xx\" for all of them",
             Self::PathTemplate => {
-                "a path such as \"/new{path}\", in which {host}, {path} and {query} expand to those of the request, or \"\" for none"
+                "a path such as \"/new{path}\", with the placeholders {host}, {path}, {query}, {uri}, {scheme}, {client_ip} and \
+                 {1} to {9}, or \"\" for none"
             }
             Self::UrlTemplate => {
-                "a URL or path such as \"https://{host}{path}\", in which {host}, {path} and {query} expand to those of the request, or \"\" for none"
+                "a URL or path such as \"https://{host}{path}\", with the placeholders {host}, {path}, {query}, {uri}, {scheme}, \
+                 {client_ip}, {request_id} and {1} to {9}, or \"\" for none"
             }
             Self::Balance => "\"least\", \"client\", \"uri\", or \"cookie:\" and the name of a cookie",
             Self::Language => "a language tag such as \"en\" or \"pt-BR\"",
@@ -165,8 +167,8 @@ impl Shape {
             Self::FieldValue => web::field_value(text),
             Self::Status => web::status(text),
             Self::ErrorStatus => web::error_status(text),
-            Self::PathTemplate => web::template(text, &["/", "{path}"]),
-            Self::UrlTemplate => web::template(text, &["/", "http://", "https://"]),
+            Self::PathTemplate => web::template(text, &[]),
+            Self::UrlTemplate => web::template(text, &["http://", "https://", "{scheme}://", "$scheme://"]),
             Self::Balance => web::balance(text),
             Self::Language => web::language(text),
             Self::AbsolutePath => same(text.starts_with('/') && !text.contains('\0')),

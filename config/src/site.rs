@@ -87,6 +87,12 @@ pub struct Conditions {
     pub query: Vec<String>,
     /// The client's address is in one of these ranges.
     pub client: Vec<String>,
+    /// Each of these cookies is present with a matching value.
+    pub cookie_values: BTreeMap<String, String>,
+    /// Each of these query parameters is present with a matching value.
+    pub query_values: BTreeMap<String, String>,
+    /// `scheme`: whether the client uses HTTPS.
+    pub is_https: Option<bool>,
 }
 
 /// The sites of a cluster file, in order. Versions of a file share the sites that have not changed.

@@ -7,6 +7,7 @@ use http::uri::Authority;
 use http::{HeaderName, HeaderValue, Method, Uri};
 
 use crate::UnixUpstream;
+use crate::placeholder::{Placeholder, TemplateToken, placeholders, template_tokens};
 
 /// The longest pattern, template and header value, in bytes.
 const TEXT_BYTES_MAX: usize = 4096;
@@ -128,11 +129,16 @@ pub(crate) fn error_status(text: &str) -> Option<String> {
     (matches!(text, "4xx" | "5xx") || (status(text).is_some() && text.starts_with(['4', '5']))).then(|| text.to_owned())
 }
 
-/// A URL or path with placeholders for parts of the request, or an empty string.
-pub(crate) fn template(text: &str, starts: &[&str]) -> Option<String> {
-    let is_known = |rest: &str| ["host}", "path}", "query}"].iter().any(|part| rest.starts_with(part));
-    let begins = text.is_empty() || starts.iter().any(|start| text.starts_with(start));
-    let is_whole = text.split('{').skip(1).all(is_known) && text.matches('{').count() == text.matches('}').count();
+/// A path, or a URL with one of these schemes, with placeholders. It may be empty.
+pub(crate) fn template(text: &str, schemes: &[&str]) -> Option<String> {
+    let starts_with_path = match template_tokens(text).next() {
+        Some((TemplateToken::Braces(Some(first)) | TemplateToken::Variable(Some(first)), _)) => {
+            matches!(first, Placeholder::Path | Placeholder::Uri | Placeholder::Capture(_))
+        }
+        _ => text.starts_with('/'),
+    };
+    let begins = text.is_empty() || starts_with_path || schemes.iter().any(|scheme| text.starts_with(scheme));
+    let is_whole = text.matches(['{', '}']).count() == 2 * placeholders(text).count();
     let is_text = text.len() <= TEXT_BYTES_MAX && !text.chars().any(|c| c.is_control() || c == ' ');
     (begins && is_whole && is_text).then(|| text.to_owned())
 }

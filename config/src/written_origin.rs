@@ -9,7 +9,7 @@ use crate::origin::{
     BalanceSpec, CacheKeySpec, CacheProfile, HealthSpec, Isolation, PurgeSpec, QueryKeySpec, RateLimitSpec, SetCookieSpec, TransferSpec,
     UpstreamSpec,
 };
-use crate::route::{EsiMode, RouteSettings};
+use crate::route::{BackendSettings, EsiMode, RouteSettings};
 use crate::shape::SET_SCHEME;
 use crate::site::{Conditions, Rule, Site};
 use crate::value::{Row, Value};
@@ -118,7 +118,15 @@ fn balance_of(text: &str) -> BalanceSpec {
 }
 
 fn rule_of(row: &Row) -> Rule {
-    Rule { line: row.line, when: row.table("match").map(match_of).unwrap_or_default(), route: route_of(row) }
+    let backend = BackendSettings {
+        upstreams: row.fields.contains_key("upstreams").then(|| row.tables("upstreams").map(upstream_of).collect()),
+        health: row.table("health").map(health_of),
+        host: row.text("host").map(str::to_owned),
+        connect_timeout: row.time("connect_timeout"),
+        first_byte_timeout: row.time("first_byte_timeout"),
+        between_bytes_timeout: row.time("between_bytes_timeout"),
+    };
+    Rule { line: row.line, when: row.table("match").map(match_of).unwrap_or_default(), route: RouteSettings { backend, ..route_of(row) } }
 }
 
 fn match_of(row: &Row) -> Conditions {
@@ -129,6 +137,9 @@ fn match_of(row: &Row) -> Conditions {
         cookie: row.texts("cookie"),
         query: row.texts("query"),
         client: row.texts("client"),
+        cookie_values: row.texts_by_name("cookie_value"),
+        query_values: row.texts_by_name("query_value"),
+        is_https: row.text("scheme").map(|scheme| scheme == "https"),
     }
 }
 
@@ -167,7 +178,13 @@ fn route_of(row: &Row) -> RouteSettings {
         rewrite: row.text("rewrite").map(str::to_owned),
         redirect: row.text("redirect").map(str::to_owned),
         redirect_status: row.count("redirect_status"),
-        respond: row.count("respond"),
+        respond: row.count("respond").or(row.text("respond_body").and(Some(200))),
+        respond_body: row.text("respond_body").map(str::to_owned),
+        body_bytes: table("request").size("body_bytes"),
+        log: row.boolean("log"),
+        ignore_vary: cache.list("ignore_vary"),
+        key_client_ip: key.boolean("client_ip"),
+        backend: BackendSettings::default(),
         request_headers: changed_fields(table("request")).into(),
         response_headers: changed_fields(table("response")),
         forward_cookies: key.text("other_cookies").map(|word| word == "forward"),

@@ -11,7 +11,8 @@
 //! | 3 | builds of 0.4.0 without `mesh` |
 //! | 4 | builds of 0.4.0 without `redis_database` |
 //! | 5 | 0.4.0 |
-//! | 6 | 0.5.0 |
+//! | 6 | builds of 0.5.0 without upstreams in rules |
+//! | 7 | 0.5.0 |
 //!
 //! To add a setting or a preset after a release, raise `FILE_LEVEL` and list the name under the new level. Check other new values in
 //! `value_requirement`.
@@ -22,13 +23,14 @@ use super::ClusterSpec;
 use crate::UnixUpstream;
 use crate::hidden_origins::is_packed;
 use crate::kind::Kind;
-use crate::origin_keys::ORIGIN;
+use crate::origin_keys::{BACKEND, ORIGIN};
+use crate::placeholder::{Placeholder, placeholders};
 use crate::schema::KeySpec;
 use crate::strict::join;
 use crate::token::Token;
 use crate::value::Row;
 
-const FILE_LEVEL: u32 = 6;
+const FILE_LEVEL: u32 = 7;
 
 /// Names separated by spaces, by the level that introduced them.
 type NamesByLevel = [&'static str; FILE_LEVEL as usize + 1];
@@ -59,10 +61,11 @@ const SETTINGS: NamesByLevel = [
     "",
     "",
     "cache.lock_timeout cache.max_variants esi.strict esi.max_includes",
+    "match.cookie_value match.query_value match.scheme cache.ignore_vary key.client_ip request.body_bytes respond_body log",
 ];
 
 const PRESETS: NamesByLevel =
-    ["wordpress drupal magento shopware typo3 symfony api-platform", "", "nextjs django rails laravel", "", "", "", ""];
+    ["wordpress drupal magento shopware typo3 symfony api-platform", "", "nextjs django rails laravel", "", "", "", "", "mediawiki"];
 
 /// The most origins, and rules of one origin, at level 0.
 const LEVEL_0_TABLES_MAX: usize = 1024;
@@ -136,13 +139,30 @@ fn value_requirement(origin: &Row) -> Option<FileRequirement> {
     let mut bypasses = std::iter::once(origin).chain(origin.tables("rule")).filter_map(|route| route.table("bypass"));
     let has_unkeyed = bypasses.any(|bypass| bypass.texts("cookies").iter().any(|name| name == "@unkeyed"));
     let has_many_rules = origin.tables("rule").count() > LEVEL_0_TABLES_MAX;
+    let in_rule = BACKEND.iter().find(|key| origin.tables("rule").any(|rule| rule.fields.contains_key(key.path)));
     highest([
+        in_rule.and_then(|key| needs(7, || format!("`{}` in a rule", key.path))),
+        highest(std::iter::once(origin).chain(origin.tables("rule")).map(placeholder_requirement)),
         origin.text("preset").and_then(|name| needs(level_of(&PRESETS, name), || format!("the preset `{name}`"))),
         needs(if has_socket { 2 } else { 0 }, || "an upstream on a Unix socket".to_owned()),
         needs(if has_final_dot { 2 } else { 0 }, || "an upstream whose name ends with a dot".to_owned()),
         needs(if has_unkeyed { 2 } else { 0 }, || "`@unkeyed` in `bypass.cookies`".to_owned()),
         needs(has_many_rules.into(), || format!("more than {LEVEL_0_TABLES_MAX} rules of one origin")),
     ])
+}
+
+/// Below level 7, headers have no placeholders and URLs have three.
+fn placeholder_requirement(route: &Row) -> Option<FileRequirement> {
+    for (key, older_start) in [("redirect", "http"), ("rewrite", "{path}")] {
+        let url = route.text(key).unwrap_or_default();
+        let has_older_start = url.is_empty() || url.starts_with('/') || url.starts_with(older_start);
+        if !has_older_start || placeholders(url).any(|used| !matches!(used, Placeholder::Host | Placeholder::Path | Placeholder::Query)) {
+            return needs(7, || format!("the placeholders in `{key}`"));
+        }
+    }
+    let has_any = |headers: &Row| headers.texts_by_name("set").values().any(|value| placeholders(value).next().is_some());
+    let table = ["request", "response"].into_iter().find(|table| route.table(table).is_some_and(has_any))?;
+    needs(7, || format!("the placeholders in `{table}.set`"))
 }
 
 fn listed_level(names: &NamesByLevel, name: &str) -> Option<u32> {

@@ -5,8 +5,8 @@ use std::sync::OnceLock;
 use crate::cluster::ClusterSpec;
 use crate::value::{Row, Value};
 
-pub(crate) const PRESET_NAMES: [&str; 11] =
-    ["wordpress", "drupal", "magento", "shopware", "typo3", "symfony", "api-platform", "nextjs", "django", "rails", "laravel"];
+pub(crate) const PRESET_NAMES: [&str; 12] =
+    ["wordpress", "drupal", "magento", "shopware", "typo3", "symfony", "api-platform", "nextjs", "django", "rails", "laravel", "mediawiki"];
 
 /// Makes a preset a valid origin. Every origin overrides these settings.
 const SHARED: &str = r#"[[origin]]
@@ -27,6 +27,7 @@ const PRESETS: [&str; PRESET_NAMES.len()] = [
     include_str!("django.toml"),
     include_str!("rails.toml"),
     include_str!("laravel.toml"),
+    include_str!("mediawiki.toml"),
 ];
 
 /// Returns the origin with its preset expanded.

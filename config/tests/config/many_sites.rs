@@ -66,6 +66,10 @@ fn only_what_the_user_wrote_raises_the_level() {
         ("cache.slices = false\nesi = \"off\"", Some((2, "the setting `esi`"))),
         ("[[origin.rule]]\n[[origin.rule]]\nkey.drop_cookies = []", Some((2, "the setting `key.drop_cookies`"))),
         ("[[origin.rule]]\nbypass.cookies = \"@unkeyed\"", Some((2, "`@unkeyed` in `bypass.cookies`"))),
+        ("host = 'a'\nredirect = 'https://{host}{path}'\nrequest.set.a = '$scheme {b}'", None),
+        ("[[origin.rule]]\nhost = 'a'", Some((7, "`host` in a rule"))),
+        ("redirect = '{scheme}://a'", Some((7, "the placeholders in `redirect`"))),
+        ("request.set.a = '{host}'", Some((7, "the placeholders in `request.set`"))),
         ("preset = \"django\"", Some((2, "the preset `django`"))),
         (&"[[origin.rule]]\n".repeat(1025), Some((1, "more than 1024 rules of one origin"))),
     ] {

@@ -155,6 +155,7 @@ fn every_key_of_an_origin_has_an_effect() {
         let with = match *name {
             "cert" => with.replace("cert =", "key = \"/k\", cert ="),
             "key" => with.replace("key = \"", "cert = \"/c\", key = \""),
+            "backup" => with.replace("upstreams = [{", "upstreams = ['http://main', {"),
             "pass_credentials" => with.replace("pass_credentials", "forward = \"http://a\", pass_credentials"),
             // Certificates on demand need a host with `*`.
             "ask" | "allow" if with.contains("acme") => with.replace("hosts = \"", "hosts = \"*.").replace("hosts = [\"", "hosts = [\"*."),
@@ -195,7 +196,10 @@ fn c3_mistakes_at_any_depth_are_told_with_line_value_and_nearest_key() {
             "[[origin.rule]]\nmatch = { client = [\"10.0.0.0/8\",\n\"x\"] }",
             "cluster.toml:6: origin[0].rule[0].match.client[1] = \"x\": must be",
         ),
-        ("redirect = \"https://{hots}{path}\"", "{host}, {path} and {query} expand to those of the request"),
+        ("redirect = \"https://{hots}{path}\"", "with the placeholders {host}, {path}, {query}"),
+        ("cache.ignore_vary = 'Cookie'", "remove the cookies with key.cookies instead"),
+        ("respond = 204\nrespond_body = 'ok'", "a response with status 204 has no body"),
+        ("[[origin.rule]]\nupstreams = []", "origin[0].rule[0].upstreams"),
         ("request.set = { Host = \"x\" }", "origin[0].request.set.Host: this name must be a header name"),
         ("response.set = { A = \"1\", a = \"2\" }", "already listed in another spelling"),
         ("key.query = { only = \"a\", drop = \"b\" }", "origin[0].key.query.drop = [\"b\"]: give either only or drop, not both"),

@@ -78,7 +78,7 @@ impl<'a> Redactor<'a> {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
             let value = match name {
                 "cookies" => hide_cookies(value),
-                "rule" => value.to_owned(),
+                "rule" | "client_ip" => value.to_owned(),
                 "device" | "language" | "port" | "scheme" => hide_tokens(value),
                 // A key escapes `%` once more.
                 "target" => hide_in_text(&value.replace("%25", "%")),

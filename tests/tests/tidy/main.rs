@@ -130,8 +130,10 @@ impl Split {
         let (mut state, mut at) = (LexState::Code, 0);
         while at < chars.len() {
             let (next, width) = step(&chars, at, state);
+            let is_character = state == LexState::Code && chars[at] == '\'' && width > 1;
+            let kind = if state == LexState::Code { next } else { state };
             for &c in &chars[at..at + width] {
-                split.push(c, if state == LexState::Code { next } else { state });
+                split.push(c, if is_character { LexState::Text } else { kind });
             }
             (state, at) = (next, at + width);
         }

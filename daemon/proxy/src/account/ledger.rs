@@ -12,7 +12,7 @@ use super::hour::{HourPoints, HourlyTraffic};
 use super::log::AccessLog;
 use super::tally::{CACHE_RESULTS, OriginTotals};
 use crate::pipeline::{CacheResult, Observer, Outcome};
-use crate::route::Origin;
+use crate::route::{Origin, RequestId};
 
 /// The origin name under which requests that match no origin are counted.
 pub const NO_ORIGIN: &str = "none";
@@ -136,13 +136,17 @@ impl Ledger {
 
 impl Observer for Ledger {
     fn answered(&self, outcome: Outcome) {
+        self.answered_with_id(outcome, None);
+    }
+
+    fn answered_with_id(&self, outcome: Outcome, id: Option<RequestId>) {
         let origin = outcome.origin.as_ref().map_or(NO_ORIGIN, |origin| &origin.name);
         match self.tallies.load().get(origin) {
             Some(tally) => tally.add(&outcome),
             None => self.tally(origin).add(&outcome),
         }
         if let Some(log) = &self.log {
-            log.log(&outcome);
+            log.log_with_id(&outcome, id);
         }
     }
 

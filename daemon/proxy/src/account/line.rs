@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use super::escape::{escape_json, escape_text};
 use crate::pipeline::Outcome;
+use crate::route::RequestId;
 
 /// The format of the access log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -22,8 +23,12 @@ pub enum LogFormat {
 /// Formats a line, including its line feed. The query is omitted, because queries carry tokens and personal data.
 #[must_use]
 pub fn line(outcome: &Outcome, region: &str, format: LogFormat) -> String {
+    line_with_id(outcome, None, region, format)
+}
+
+pub(super) fn line_with_id(outcome: &Outcome, id: Option<RequestId>, region: &str, format: LogFormat) -> String {
     match format {
-        LogFormat::Json => json(outcome, region),
+        LogFormat::Json => json(outcome, id, region),
         LogFormat::Combined => combined(outcome),
     }
 }
@@ -49,6 +54,8 @@ struct JsonLine<'a> {
     detail: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     trace_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    request_id: Option<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     collapsed: bool,
     end: &'static str,
@@ -72,7 +79,7 @@ struct JsonTry<'a> {
     failure: Option<&'a str>,
 }
 
-fn json(outcome: &Outcome, region: &str) -> String {
+fn json(outcome: &Outcome, id: Option<RequestId>, region: &str) -> String {
     use crate::pipeline::BodyEnd;
     let tries = outcome.tries.iter().map(|one| JsonTry {
         upstream: &one.upstream,
@@ -96,6 +103,7 @@ fn json(outcome: &Outcome, region: &str) -> String {
         not_stored: outcome.not_stored.map(|reason| reason.as_str()),
         detail: outcome.detail,
         trace_id: outcome.trace_id.map(|id| format!("{id:032x}")),
+        request_id: id.as_ref().map(RequestId::to_string),
         collapsed: outcome.is_collapsed,
         end: match outcome.end {
             BodyEnd::Whole => "whole",

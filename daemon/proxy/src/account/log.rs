@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use metrics::{Counter, counter};
 
-use super::line::{LogFormat, line};
+use super::line::{LogFormat, line_with_id};
 use crate::pipeline::{CacheResult, Outcome};
+use crate::route::RequestId;
 
 /// The capacity of the queue. Further lines are dropped and counted.
 const QUEUE_MAX: usize = 16_384;
@@ -132,6 +133,13 @@ impl AccessLog {
 
     /// Logs a request if it is sampled.
     pub fn log(&self, outcome: &Outcome) {
+        self.log_with_id(outcome, None);
+    }
+
+    pub(super) fn log_with_id(&self, outcome: &Outcome, id: Option<RequestId>) {
+        if outcome.origin.as_ref().is_some_and(|origin| !origin.is_logged(outcome.rule)) {
+            return;
+        }
         let is_error = outcome.status.is_server_error() || outcome.end == crate::pipeline::BodyEnd::Broken;
         let sampler = match outcome.answered_by {
             _ if is_error => &self.error,
@@ -141,7 +149,7 @@ impl AccessLog {
         if !sampler.sample() {
             return;
         }
-        let line = line(outcome, &self.options.region, self.options.format);
+        let line = line_with_id(outcome, id, &self.options.region, self.options.format);
         if self.queue.as_ref().is_none_or(|queue| queue.try_send(line).is_err()) {
             self.dropped.increment(1);
         }

@@ -102,7 +102,7 @@ impl AccessControl {
         let clearance = decision?;
         clearance.identities().for_each(|identity| request.add_identity(identity));
         if clearance.is_pending {
-            let sent = sent.expect("the caller keeps the request for a pending decision");
+            let sent = sent.ok_or_else(|| Denial::Credentials(AuthDenial::unavailable("the request was not kept for the check")))?;
             Box::pin(self.auth.verify(request, sent, now)).await.map_err(Denial::Credentials)?;
         }
         Ok(())

@@ -1,5 +1,6 @@
 //! The fetch phase: sends one request upstream, to the origin or to the URL's home daemon.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use http::request::Parts;
@@ -15,7 +16,7 @@ use super::peers::ChangedUrls;
 use crate::body::{self, RequestBody, ResponseBody};
 use crate::message::PreferredUpstream;
 use crate::route::{Origin, RoutedRequest};
-use crate::upstream::{BorrowedRequest, FetchFailure, Fetched, Pool, Sending, Try, Upstreams};
+use crate::upstream::{BorrowedRequest, FetchFailure, Fetched, Pool, Sending, Try, UpstreamHealth, Upstreams};
 
 /// Sends requests to origins and to home daemons.
 pub(super) struct Fetcher {
@@ -55,16 +56,24 @@ impl Fetcher {
         Self { upstreams, changed: ChangedUrls::default(), wall, cluster }
     }
 
-    pub(super) fn pool(&self, origin: &Origin) -> Arc<Pool> {
-        self.upstreams.pool_for(&origin.pool)
+    pub(super) fn pool(&self, request: &RoutedRequest) -> Arc<Pool> {
+        self.upstreams.pool_for(&request.backend().pool)
+    }
+
+    /// The health of an origin's upstreams, and then of those that only its rules have.
+    pub(super) fn health(&self, origin: &Origin) -> Vec<UpstreamHealth> {
+        let mut listed = BTreeSet::new();
+        let all = origin.backends.pools().flat_map(|pool| self.upstreams.pool_for(pool).health());
+        all.filter(|health| listed.insert(health.upstream.clone())).collect()
     }
 
     /// The number of an origin's healthy upstreams. An idle origin without health checks gets no pool for this, and all of them count.
     pub(super) fn upstreams_up(&self, origin: &Origin) -> usize {
-        if origin.site.health.is_none() && !self.upstreams.has_pool(&origin.name) {
-            return origin.site.upstreams.len();
+        if origin.backends.pools().all(|pool| pool.health.is_none()) && !self.upstreams.has_pool(&origin.name) {
+            let urls: BTreeSet<_> = origin.backends.pools().flat_map(|pool| &pool.upstreams).map(|upstream| &upstream.url).collect();
+            return urls.len();
         }
-        self.pool(origin).health().iter().filter(|upstream| upstream.is_up).count()
+        self.health(origin).iter().filter(|upstream| upstream.is_up).count()
     }
 
     /// Sends a GET whose response may be stored: to the home daemon if `home` is given and there is one, or else to the origin.
@@ -86,14 +95,14 @@ impl Fetcher {
     /// Sends a request to the origin.
     pub(super) async fn send(&self, routed: &RoutedRequest, request: Request<RequestBody>, sending: Sending) -> FetchResult {
         let requested = (self.wall)();
-        Ok(self.receive(routed, requested, self.pool(&routed.origin).send(request, sending).await?))
+        Ok(self.receive(routed, requested, self.pool(routed).send(request, sending).await?))
     }
 
     /// Sends the client's own request, which has no body, to the origin, with its conditions, range and `Accept-Encoding`.
     pub(super) async fn send_as_sent(&self, context: &FetchContext) -> FetchResult {
         let (routed, requested) = (&context.request, (self.wall)());
         let request = BorrowedRequest { head: &routed.head, accept_encoding: routed.client_accept_encoding() };
-        Ok(self.receive(routed, requested, self.pool(&routed.origin).send_borrowed(request, context.sending()).await?))
+        Ok(self.receive(routed, requested, self.pool(routed).send_borrowed(request, context.sending()).await?))
     }
 
     fn receive(&self, routed: &RoutedRequest, requested: WallMicros, Fetched { response, tries }: Fetched) -> UpstreamResponse {

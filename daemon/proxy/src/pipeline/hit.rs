@@ -10,6 +10,7 @@ use http::{HeaderName, HeaderValue, Method, Response, StatusCode};
 use isochrone_edge::serving::{put_decimal, put_field};
 use isochrone_ident::WallMicros;
 
+use super::outcome::CacheResult;
 use crate::body::{self, ResponseBody};
 use crate::cache::{AcceptedEncodings, Content, Encoding, PackedObject, StoredBody, header_lines, header_value};
 use crate::front::FastPathBody;
@@ -29,7 +30,7 @@ pub(super) struct Hit {
     is_not_modified: bool,
     is_browser_no_store: bool,
     age: Duration,
-    client_headers: ClientHeaders,
+    pub(super) client_headers: ClientHeaders,
 }
 
 impl Hit {
@@ -148,14 +149,7 @@ impl Hit {
         }
         put_number(out, b"age: ", self.age.as_secs());
         self.client_headers.apply(&mut HeaderText { text: out, start });
-        if !policy.response_fields.is_empty() {
-            remove_lines(out, start, |name| {
-                policy.response_fields.iter().any(|(set, _)| name.eq_ignore_ascii_case(set.as_str().as_bytes()))
-            });
-            for (name, value) in &policy.response_fields {
-                value.iter().for_each(|value| put_field(out, name.as_str(), value.as_bytes()));
-            }
-        }
+        self.client_headers.apply_settings(policy, &mut HeaderText { text: out, start }, CacheResult::Hit.as_placeholder());
         self.client_headers.protect(&mut HeaderText { text: out, start });
         put_number(out, b"cache-status: isochrone; hit; ttl=", self.ttl_seconds());
     }

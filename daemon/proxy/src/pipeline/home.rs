@@ -63,7 +63,7 @@ impl Fetcher {
         match context.request.policy.shield {
             Some(false) => Duration::ZERO,
             None if !context.role.is_shielded => {
-                let upstreams = self.pool(&context.request.origin).health();
+                let upstreams = self.pool(&context.request).health();
                 upstreams.iter().map(|upstream| upstream.latency).filter(|latency| !latency.is_zero()).min().unwrap_or_default()
             }
             _ => Duration::MAX,
@@ -93,7 +93,7 @@ impl Fetcher {
         let request = HomeRequest { applied: cluster.applied(), routed, is_refresh: route.is_refresh, is_shielded };
         let frame = encode(&(request, WireHeaders::of(&details::to_headers(&head.extensions))));
         // The home may try several upstreams, each for as long as this daemon would.
-        let transfer = &context.request.origin.site.transfer;
+        let transfer = &context.request.backend().pool.transfer;
         let limit = context.request.fetch_timeout() + cluster.options.home_wait * 2;
         let reply = timeout(limit, exchange(cluster, &home, frame, sending)).await.ok().flatten();
         counter!("isochrone_proxy_home_requests_total", "outcome" => if reply.is_some() { "answered" } else { "unanswered" }).increment(1);

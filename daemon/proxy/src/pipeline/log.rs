@@ -21,7 +21,7 @@ use super::tail::{Capture, Tap};
 use crate::account::log_failed;
 use crate::body::{BodyError, ResponseBody};
 use crate::client_info::ClientInfo;
-use crate::route::{DirectResponse, Headers, RequestHead, Route, RoutedRequest};
+use crate::route::{DirectResponse, Headers, RequestHead, RequestId, Route, RoutedRequest};
 
 /// Refusals that are logged as warnings, because no setting asked for them.
 const BAD_INPUT: [&str; 5] = ["bad-host", "host-conflict", "bad-target", "unknown-host", "loop"];
@@ -90,7 +90,7 @@ pub(super) fn log_hit(
         tap.publish(&outcome, || capture_hit(head, route, hit, requester, tap.wants_headers()));
     }
     if wants_each_hit {
-        accounts.answered(outcome);
+        accounts.answered_with_id(outcome, hit.client_headers.request_id());
     }
 }
 
@@ -120,6 +120,7 @@ pub(super) struct RequestLog {
     /// `None` unless a tail was watching when the request began.
     capture: Option<Box<Capture>>,
     began: Instant,
+    request_id: Option<RequestId>,
     /// `None` once it is reported.
     outcome: Option<Outcome>,
 }
@@ -132,6 +133,7 @@ impl RequestLog {
             capture: observers.tap.is_watched().then(capture),
             observers,
             began: Instant::now(),
+            request_id: None,
             outcome: Some(blank_outcome(now, &head.method, head.uri.clone(), traceparent, client_info)),
         }
     }
@@ -143,6 +145,7 @@ impl RequestLog {
     }
 
     pub(super) fn routed(&mut self, request: &RoutedRequest) {
+        self.request_id = request.request_id();
         if let Some(capture) = &mut self.capture {
             capture.key = request.uses_cache.then(|| request.key.clone());
             capture.bypass = capture.request_headers.as_ref().and_then(|sent| request.bypass_reason(sent));
@@ -168,6 +171,7 @@ impl RequestLog {
     /// As [`RequestLog::finish`], for a response by this daemon itself.
     pub(super) fn finish_direct(mut self, direct: DirectResponse) -> Response<ResponseBody> {
         let DirectResponse { response, reason, client, origin, rule } = direct;
+        self.request_id = response.extensions().get().copied();
         if let Some(outcome) = &mut self.outcome {
             (outcome.client, outcome.origin, outcome.rule) = (client, origin, rule);
         }
@@ -220,7 +224,7 @@ impl RequestLog {
             if let Some(capture) = self.capture.as_deref() {
                 self.observers.tap.publish(&outcome, || capture);
             }
-            self.observers.accounts.answered(outcome);
+            self.observers.accounts.answered_with_id(outcome, self.request_id);
         }
     }
 }

@@ -52,6 +52,7 @@ mod slices;
 mod storage;
 mod store;
 mod tail;
+mod upload;
 mod uses;
 mod why;
 mod why_fetch;
@@ -100,7 +101,7 @@ pub struct ProxyParts {
     pub wall: WallClock,
     /// The network to the origins.
     pub net: Arc<dyn Net>,
-    /// The seed for the random choice of upstreams.
+    /// The seed for the random choice of upstreams, and for request ids.
     pub seed: u64,
     /// Runs the tasks that belong to no request, such as DNS lookups and health checks.
     pub background: Handle,
@@ -151,7 +152,7 @@ impl Proxy {
         let slices = Arc::new(Slices::new(storage.clone(), fetcher.clone()));
         let copies = Arc::new(CopyMaker::new(storage.clone(), background.clone()));
         Self(Arc::new(Pipeline {
-            table: ArcSwap::from_pointee(Table::default()),
+            table: ArcSwap::from_pointee(Table::with_seed(seed)),
             table_settings: table,
             start_gate: StartGate::default(),
             access: Arc::new(AccessControl::new(cluster.clone(), Authenticator::new(crate::ServiceClient(upstreams)))),
@@ -215,7 +216,7 @@ impl Proxy {
     /// The health of every site's upstreams, by the site's name.
     #[must_use]
     pub fn upstream_health(&self) -> BTreeMap<Arc<str>, Vec<UpstreamHealth>> {
-        self.table().origins().iter().map(|origin| (origin.name.clone(), self.0.fetcher.pool(origin).health())).collect()
+        self.table().origins().iter().map(|origin| (origin.name.clone(), self.0.fetcher.health(origin))).collect()
     }
 
     /// The number of every site's healthy upstreams. Unlike [`Proxy::upstream_health`], it sets up no pools for idle sites.

@@ -8,13 +8,19 @@ use http::{Method, StatusCode, Uri, Version};
 use isochrone_freshness::{ForwardReason, NotStored};
 use isochrone_ident::WallMicros;
 
-use crate::route::Origin;
+use crate::route::{Origin, RequestId};
 use crate::upstream::Try;
 
 /// Is notified of every finished request. It runs on the serving threads, so it must not block.
 pub trait Observer: Send + Sync + 'static {
     /// Called when the last byte of the response was handed to the connection, or the client disconnected.
     fn answered(&self, outcome: Outcome);
+
+    /// [`Observer::answered`], with the request's id if its route uses one. It is not a supported API.
+    #[doc(hidden)]
+    fn answered_with_id(&self, outcome: Outcome, _id: Option<RequestId>) {
+        self.answered(outcome);
+    }
 
     /// Whether every hit needs its own outcome. Otherwise fast-path hits are reported as totals, which is cheaper.
     fn wants_each_hit(&self) -> bool {
@@ -75,6 +81,19 @@ impl CacheResult {
             Self::Miss => "miss",
             Self::Bypass => "bypass",
             Self::Daemon => "daemon",
+        }
+    }
+
+    /// The value of `{cache_status}`, spelled as in nginx.
+    pub(super) const fn as_placeholder(self) -> &'static str {
+        match self {
+            Self::Hit => "HIT",
+            Self::Updating => "UPDATING",
+            Self::Stale => "STALE",
+            Self::Revalidated => "REVALIDATED",
+            Self::Miss => "MISS",
+            Self::Bypass => "BYPASS",
+            Self::Daemon => "",
         }
     }
 }

@@ -17,21 +17,28 @@ use super::failure::OriginFailure;
 use super::fetch::{FetchResult, UpstreamResponse};
 use super::outcome::CacheResult;
 use super::phases::Served;
-use super::respond::{Source, origin_failed, refusal};
+use super::respond::{Source, origin_failed};
 use super::storage::Checkpoint;
-use crate::body::{BodyError, RequestBody};
+use super::upload::{LimitedUpload, UploadFailure};
+use crate::body::RequestBody;
 use crate::client_info::{ClientInfo, UpgradeEnd};
 use crate::route::{RoutedRequest, Upgrade};
 
 impl Pipeline {
     /// Streams a request to the origin, and its response back.
     pub(super) async fn pass(&self, mut request: Box<RoutedRequest>, body: RequestBody, client_info: &ClientInfo) -> Served {
+        if request.body_bytes_max().is_some_and(|limit| declared_length(&request, &body) > limit) {
+            return UploadFailure::TooLarge.respond(&request);
+        }
+        if let Some(response) = request.fixed_response() {
+            return (response, CacheStatus { detail: Some("rule"), ..CacheStatus::of(CacheResult::Daemon) });
+        }
         let status =
             CacheStatus::forwarded(CacheResult::Bypass, if request.uses_cache { ForwardReason::Method } else { ForwardReason::Bypass });
         let client_end = request.head.extensions.remove::<UpgradeEnd>();
         let context = FetchContext::for_client(request, client_info.interim.clone());
         let before = self.storage.checkpoint();
-        let upload_error = (!body.is_end_stream()).then(Arc::<OnceLock<BodyError>>::default);
+        let upload_error = (!body.is_end_stream()).then(Arc::<OnceLock<UploadFailure>>::default);
 
         let unfinished = UnfinishedRequest { pipeline: self, request: &context.request };
         let result = self.send_with_body(&context, body, upload_error.clone()).await;
@@ -39,13 +46,7 @@ impl Pipeline {
 
         let mut response = match (result, upload_error.as_deref().and_then(OnceLock::get)) {
             (Ok(response), _) => response,
-            // I5: a broken upload is not the origin's failure.
-            (Err(_), Some(BodyError::Silent)) => {
-                return refusal(&context.request, StatusCode::REQUEST_TIMEOUT, "body-slow", "The request's body did not arrive in time.");
-            }
-            (Err(_), Some(_)) => {
-                return refusal(&context.request, StatusCode::BAD_REQUEST, "body-broken", "The request's body is incomplete.");
-            }
+            (Err(_), Some(failure)) => return failure.respond(&context.request),
             (Err(failure), None) => {
                 return origin_failed(
                     &context.request,
@@ -70,7 +71,7 @@ impl Pipeline {
     }
 
     /// Sends the request. The error of its body, if any, is put into `error`.
-    async fn send_with_body(&self, context: &FetchContext, body: RequestBody, error: Option<Arc<OnceLock<BodyError>>>) -> FetchResult {
+    async fn send_with_body(&self, context: &FetchContext, body: RequestBody, error: Option<Arc<OnceLock<UploadFailure>>>) -> FetchResult {
         let request = &context.request;
         if body.is_end_stream() && request.upgrade == Upgrade::None {
             return self.fetcher.send_as_sent(context).await;
@@ -78,8 +79,8 @@ impl Pipeline {
         let mut head = request.head.clone();
         head.headers.remove(http::header::ACCEPT_ENCODING);
         head.headers.extend(request.client_accept_encoding().map(|value| (http::header::ACCEPT_ENCODING, value.clone())));
-        let error = error.unwrap_or_default();
-        let body = body.map_err(move |cause| error.get_or_init(|| cause).clone()).boxed_unsync();
+        let bytes_left = request.body_bytes_max().unwrap_or(u64::MAX);
+        let body = LimitedUpload { body, bytes_left, failure: error.unwrap_or_default() }.boxed_unsync();
         Box::pin(self.fetcher.send(request, Request::from_parts(head, body), context.sending())).await
     }
 
@@ -120,6 +121,12 @@ impl Pipeline {
             self.invalidate_everywhere(&other);
         }
     }
+}
+
+/// The length that a request announces for its body, or zero.
+fn declared_length(request: &RoutedRequest, body: &RequestBody) -> u64 {
+    let header = request.head.headers.get(http::header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+    header.unwrap_or_else(|| body.size_hint().lower())
 }
 
 /// A request that the origin may be working on. If its client leaves, an unsafe one may still take effect, and no response would say so.

@@ -121,7 +121,7 @@ impl Proxy {
     /// Makes every daemon fetch a URL through its home, so that the origin gets one request. Returns `status` and `cached` for each daemon, or
     /// an `error`.
     pub async fn warm_everywhere(&self, url: &Uri) -> Vec<Value> {
-        let deadline = self.0.route_own(url).map(|request| request.origin.site.transfer.first_byte_timeout).unwrap_or_default();
+        let deadline = self.0.route_own(url).map(|request| request.backend().pool.transfer.first_byte_timeout).unwrap_or_default();
         let here = async {
             let timed_out = |_| json!({ "error": "timed out after the origin's first_byte_timeout" });
             tokio::time::timeout(deadline, Box::pin(self.0.warm(url))).await.unwrap_or_else(timed_out)

@@ -62,6 +62,7 @@ pub(super) fn explain_detail(detail: &str) -> &str {
         "bad-target" => "the path is ambiguous or too long",
         "body-broken" => "the client's upload ended early",
         "body-slow" => "the client's upload timed out",
+        "body-too-large" => "the request's body exceeds `request.body_bytes`",
         "denied" => "the client is in `deny`",
         "esi" => "an ESI include failed",
         "isolated" => "the daemon is partitioned from the majority and may have missed purges",

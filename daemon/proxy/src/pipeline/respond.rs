@@ -232,9 +232,9 @@ fn finish(context: &FetchContext, mut head: response::Parts, body: ResponseBody,
         restore_client_etag(context, &mut head);
         let is_from_cache = status.is_stored || status.is_collapsed || status.ttl.is_some() && status.not_stored.is_none();
         if is_from_cache && !has_own_headers {
-            context.request.finish(&mut head);
+            context.request.finish_shared(&mut head, status.result.as_placeholder());
         } else {
-            context.request.finish_unshared(&mut head);
+            context.request.finish_unshared(&mut head, status.result.as_placeholder());
         }
     }
     (Response::from_parts(head, body), status)

@@ -437,12 +437,13 @@ fn is_withdrawal(status: StatusCode) -> bool {
 
 /// The checks of the freshness crate, and the route's limits.
 pub(super) fn storable(context: &FetchContext, response: &ResponseView<'_>, length: Option<u64>) -> Result<Stored, NotStored> {
-    let stored = if PlantedBug::CookiesIgnoredWhenStoring.is_planted() {
+    let mut stored = if PlantedBug::CookiesIgnoredWhenStoring.is_planted() {
         storing(&RequestView { fields: &HeaderMap::new(), ..context.whole_request_view() }, response, context.options())?
     } else {
         storing(&context.whole_request_view(), response, context.options())?
     };
     context.request.check_storing(response.status, response.fields)?;
+    context.request.ignore_vary(&mut stored);
     if context.request.is_kept_apart(response.fields, &stored) {
         return Err(NotStored::NoFreshness);
     }
@@ -486,6 +487,7 @@ fn renew(context: &FetchContext, entry: &Object, response: &UpstreamResponse, si
     let kept = details::take(&mut entry.stored);
     let was_template = declares_esi(&entry.stored.surrogate_fields);
     entry.stored = refresh(&context.whole_request_view(), &mut entry.fields, &response.response_view(), &entry.stored, context.options());
+    context.request.ignore_vary(&mut entry.stored);
     entry.stored.surrogate_fields.extend(kept);
     // The body still has its tags. An application that responds with 304 has not rendered it, and so does not know.
     if was_template && !declares_esi(&entry.stored.surrogate_fields) {

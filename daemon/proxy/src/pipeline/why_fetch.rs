@@ -51,8 +51,9 @@ impl Proxy {
     /// is not retried, and leaves the cache as it is. The result has `error` if there is no response.
     pub async fn why_fetch(&self, target: &Uri, headers: &HeaderMap) -> Value {
         let prepared = why::get(target, headers).map(|head| self.table().prepare(head, &local_client(target)));
-        let Some(Prepared::Errand(request)) = prepared else {
-            return json!({ "error": "the proxy responds to this request itself, so nothing was sent to the origin" });
+        let request = match prepared {
+            Some(Prepared::Errand(request)) if request.fixed_response().is_none() => request,
+            _ => return json!({ "error": "the proxy responds to this request itself, so nothing was sent to the origin" }),
         };
         let context = FetchContext::for_client(request, Arc::new(NoInterim));
         let (request, mut head) = (&context.request, context.upstream_get(HeaderMap::new()));

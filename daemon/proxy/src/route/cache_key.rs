@@ -34,7 +34,8 @@ pub(super) struct KeyInput<'a> {
 impl KeyInput<'_> {
     /// The key's path, its other parts, and the upstream target that belongs to them.
     pub(super) fn build(&self, settings: &CompiledRoute) -> (Box<str>, Box<str>, UpstreamTarget) {
-        let (head, OwnUrl { client, host, path, query }) = (self.headers.head, self.url);
+        let head = self.headers.head;
+        let OwnUrl { client, host, path, query, .. } = self.url;
         let is_reduced = self.uses_cache && head.is_read();
         let mut parts = KeyParts::default();
         if self.uses_cache && head.summary.has_override {
@@ -58,7 +59,10 @@ impl KeyInput<'_> {
         let key_path = with_query(path, &chosen.key);
         let sent_query = if is_reduced { &chosen.sent } else { query };
         let sent_path = head.path_and_query().0;
-        let rewritten = settings.paths.to_upstream(OwnUrl { query: sent_query, ..self.url }.values());
+        let mut rewritten = None;
+        if settings.paths.is_set() {
+            rewritten = settings.paths.to_upstream(OwnUrl { query: sent_query, ..self.url }.values(&settings.groups.capture(path)));
+        }
         let spelled = match () {
             () if rewritten.is_some() || self.needs_normal_form || sent_path.is_empty() => Some(with_query(path, sent_query)),
             () if sent_query != query => Some(with_query(sent_path, sent_query)),
@@ -80,8 +84,8 @@ impl KeyInput<'_> {
     fn add_overrides(&self, settings: &CompiledRoute, parts: &mut KeyParts) {
         let mut names = Vec::new();
         self.headers.head.headers.for_each(|name, _| {
-            if HeaderKind::of_dashed(name).is_override() && !names.iter().any(|known: &HeaderName| known == name) {
-                names.extend(name.parse::<HeaderName>());
+            if HeaderKind::of_dashed(name).is_override() && !names.iter().any(|known: &HeaderName| known.as_str().as_bytes() == name) {
+                names.extend(HeaderName::from_bytes(name));
             }
         });
         names.sort_unstable_by(|one, other| one.as_str().cmp(other.as_str()));

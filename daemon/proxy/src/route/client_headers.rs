@@ -1,5 +1,5 @@
-//! The response headers that depend on the client: CORS, security headers, and `private` for protected responses. They are added each time
-//! a response is served, and never stored.
+//! The response headers that depend on the client: CORS, security headers, `response.set`, and `private` for protected responses.
+//! They are added each time a response is served, and never stored.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,9 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use isochrone_config::{CorsSpec, RouteSettings};
 
 use super::head::{Headers, RequestHead};
-use super::policy::header_changes;
+use super::header_templates::ExpandedHeaders;
+use super::policy::{Policy, header_changes};
+use super::request_id::RequestId;
 use crate::planted::PlantedBug;
 
 /// Response headers in either form. Names are in lower case.
@@ -93,13 +95,50 @@ pub(crate) struct ClientHeaders {
     allowed_origin: Option<usize>,
     is_https: bool,
     is_protected: bool,
+    expanded: Option<Arc<ExpandedHeaders>>,
 }
 
 impl ClientHeaders {
-    pub(super) fn new(rules: Option<&Arc<HeaderRules>>, request: Headers<'_>, is_https: bool, is_protected: bool) -> Self {
-        Self { rules: rules.cloned(), allowed_origin: rules.and_then(|rules| rules.allowed_origin(request)), is_https, is_protected }
+    pub(super) fn new(
+        rules: Option<&Arc<HeaderRules>>,
+        expanded: Option<Arc<ExpandedHeaders>>,
+        request: Headers<'_>,
+        is_https: bool,
+        is_protected: bool,
+    ) -> Self {
+        Self {
+            rules: rules.cloned(),
+            allowed_origin: rules.and_then(|rules| rules.allowed_origin(request)),
+            is_https,
+            is_protected,
+            expanded,
+        }
     }
 
+    pub(crate) fn request_id(&self) -> Option<RequestId> {
+        self.expanded.as_ref()?.request_id
+    }
+
+    /// Applies `response.set` and `response.remove`. `cache_status` is the value of that placeholder.
+    pub(crate) fn apply_settings(&self, policy: &Policy, response: &mut impl HeaderSink, cache_status: &str) {
+        if let Some(expanded) = &self.expanded {
+            expanded.replace_echoed_id(response);
+        }
+        if policy.response_fields.is_empty() {
+            return;
+        }
+        response.remove_where(&|name| policy.response_fields.iter().any(|(set, _)| name.eq_ignore_ascii_case(set.as_ref())));
+        for (name, value) in &policy.response_fields {
+            if let Some(value) = value {
+                response.add(name, value.as_bytes());
+            }
+        }
+        if let Some(expanded) = &self.expanded {
+            expanded.add_to_response(response, cache_status);
+        }
+    }
+
+    /// Applies `cors` and `security_headers`.
     pub(crate) fn apply(&self, response: &mut impl HeaderSink) {
         let Some(rules) = &self.rules else { return };
         if let Some(cors) = &rules.cors {

@@ -3,24 +3,29 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::header::{ACCEPT_ENCODING, AUTHORIZATION};
 use http::{HeaderName, HeaderValue, StatusCode};
-use isochrone_config::{CacheProfile, EsiMode, RouteSettings};
+use isochrone_config::internal::Placeholder;
+use isochrone_config::{ByteSize, CacheProfile, EsiMode, RouteSettings};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Policy;
 use super::access::AccessRule;
+use super::captures::PathGroups;
 use super::client::ClientPath;
 use super::client_headers::HeaderRules;
+use super::header_templates::{ExpandedHeaders, HeaderTemplates};
 use super::headers::is_same_variable;
 use super::host::RequestHost;
-use super::pattern::AnyOf;
+use super::pattern::{AnyOf, header_names};
 use super::policy::header_changes;
 use super::public_path::PathChange;
 use super::recipe::KeyRecipe;
+use super::request_id::RequestId;
 use super::store_guards::StoreGuards;
 use super::target::normalise_query;
-use super::template::{TemplateValues, UrlTemplate};
+use super::template::{TemplateSetting, TemplateValues, UrlTemplate};
 use super::visible_headers::{VisibleHeaders, cookie_name};
 use crate::cache::{AcceptedEncodings, Encoding};
 
@@ -88,7 +93,23 @@ pub(super) struct CompiledRoute {
     redirect: Option<RedirectTarget>,
     /// A fixed status to respond with, without contacting the origin.
     pub(super) respond: Option<StatusCode>,
+    pub(super) respond_body: Option<Bytes>,
+    /// Headers with placeholders are removed here, and then added from `request_templates`.
     pub(super) request_headers: Vec<(HeaderName, Option<HeaderValue>)>,
+    /// The request headers that it sets, removes, checks or has in its cache key.
+    pub(super) named_headers: Vec<String>,
+    request_templates: HeaderTemplates,
+    response_templates: HeaderTemplates,
+    /// Whether requests need [`ExpandedHeaders`].
+    expands_headers: bool,
+    pub(super) needs_request_id: bool,
+    /// Empty unless a template has a capture.
+    pub(super) groups: PathGroups,
+    /// Whether the client's address is in the key although `key.client_ip` is unset.
+    pub(super) is_keyed_by_client_by_default: bool,
+    pub(super) ignored_vary: Vec<HeaderName>,
+    pub(super) body_bytes_max: Option<u64>,
+    pub(super) is_logged: bool,
 }
 
 /// A request's own URL, in parts.
@@ -98,11 +119,20 @@ pub(super) struct OwnUrl<'a> {
     pub(super) host: &'a RequestHost,
     pub(super) path: &'a str,
     pub(super) query: &'a str,
+    pub(super) request_id: Option<&'a RequestId>,
 }
 
-impl OwnUrl<'_> {
-    pub(super) fn values(&self) -> TemplateValues<'_> {
-        TemplateValues { host: &self.host.name, path: self.path, query: self.query }
+impl<'a> OwnUrl<'a> {
+    pub(super) fn values(self, captures: &'a [String]) -> TemplateValues<'a> {
+        TemplateValues {
+            scheme: self.client.scheme(),
+            host: &self.host.name,
+            path: self.path,
+            query: self.query,
+            client: Some(self.client.address),
+            request_id: self.request_id.copied(),
+            captures,
+        }
     }
 }
 
@@ -141,20 +171,38 @@ impl CompiledRoute {
         self.access.as_deref().is_some_and(AccessRule::signs_urls)
     }
 
-    /// Whether an origin may read this header in place of one that the route sets, removes, checks or has in its cache key.
+    /// Whether an origin may read this header in place of one of `named_headers`.
     pub(super) fn is_alias(&self, name: &str) -> bool {
-        let named = || {
-            let own = self.request_headers.iter().map(|(name, _)| name).chain(&self.recipe.headers).map(HeaderName::as_str);
-            own.chain(self.access.iter().flat_map(|access| access.checked_headers()).map(String::as_str))
-        };
-        named().any(|own| is_same_variable(own, name)) && named().all(|own| own != name)
+        self.named_headers.iter().any(|own| is_same_variable(own, name)) && self.named_headers.iter().all(|own| own != name)
     }
 
     /// Invalid settings are reported to `report` and left out.
-    pub(super) fn new(profile: CacheProfile, spec: &RouteSettings, report: &mut impl FnMut(String)) -> Self {
+    pub(super) fn new(profile: CacheProfile, spec: &RouteSettings, groups: PathGroups, report: &mut impl FnMut(String)) -> Self {
         let texts = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
-        let recipe = KeyRecipe::new(spec, report);
+        let mut policy = Policy::of(profile, spec, report);
+        let paths = PathChange::new(texts(&spec.strip_prefix).as_deref(), texts(&spec.rewrite).as_deref(), groups.count(), report);
+        let redirect = redirect(spec, groups.count(), report);
+        let mut request_headers = header_changes(spec.request_headers.expose(), report);
+        let request_templates = HeaderTemplates::take_from(&mut request_headers, TemplateSetting::RequestHeader, groups.count());
+        let response_templates = HeaderTemplates::take_from(&mut policy.response_fields, TemplateSetting::ResponseHeader, groups.count());
+
+        let sent: Vec<_> = paths.placeholders().chain(request_templates.placeholders()).collect();
+        let mut used = sent.clone();
+        used.extend(response_templates.placeholders());
+        used.extend(redirect.iter().flat_map(|redirect| redirect.to.placeholders()));
+        let groups = if used.iter().any(|used| matches!(used, Placeholder::Capture(_))) { groups } else { PathGroups::default() };
+        let recipe = KeyRecipe::new(spec, &sent, report);
+        let access = spec.access.as_ref().and_then(|access| AccessRule::new(access, report)).map(Box::new);
+        let mut named_headers: Vec<_> =
+            request_headers.iter().map(|(name, _)| name).chain(&recipe.headers).map(HeaderName::to_string).collect();
+        named_headers.extend(access.iter().flat_map(|access| access.checked_headers()).cloned());
+        // A fixed body is served after the access phase, in place of the origin's response.
+        policy.is_cached &= spec.respond_body.is_none();
+        let expands_headers = request_templates.placeholders().chain(response_templates.placeholders()).next().is_some();
         Self {
+            expands_headers,
+            needs_request_id: used.contains(&Placeholder::RequestId),
+            is_keyed_by_client_by_default: recipe.has_client_ip && spec.key_client_ip.is_none(),
             caches_authorized: spec.cache_authorized.unwrap_or(profile == CacheProfile::Rfc9111 || recipe.counts(&AUTHORIZATION)),
             uses_slices: spec.slices.unwrap_or(true),
             lock_timeout: spec.lock_timeout,
@@ -163,15 +211,16 @@ impl CompiledRoute {
             is_browser_no_store: spec.browser_no_store == Some(true) && spec.browser_ttl.is_none(),
             is_stale_despite_s_maxage: spec.stale_despite_s_maxage == Some(true),
             esi: EsiSettings::of(spec),
-            access: spec.access.as_ref().and_then(|access| AccessRule::new(access, report)).map(Box::new),
+            access,
+            named_headers,
             header_rules: HeaderRules::new(spec, report),
-            fingerprint: fingerprint_of(spec),
-            policy: Arc::new(Policy::of(profile, spec, report)),
+            fingerprint: fingerprint_of(spec, &groups),
+            policy: Arc::new(policy),
             recipe,
             bypass: AnyOf::new(spec.bypass_cookies.as_deref().unwrap_or_default(), report),
             bypasses_unkeyed: spec.bypass_cookies.iter().flatten().any(|name| name == "@unkeyed"),
-            paths: PathChange::new(texts(&spec.strip_prefix).as_deref(), texts(&spec.rewrite).as_deref(), report),
-            redirect: redirect(spec, report),
+            paths,
+            redirect,
             respond: spec.respond.and_then(|code| {
                 let status = StatusCode::from_u16(code).ok().filter(|status| (200..600).contains(&status.as_u16()));
                 status.or_else(|| {
@@ -179,8 +228,30 @@ impl CompiledRoute {
                     None
                 })
             }),
-            request_headers: header_changes(spec.request_headers.expose(), report),
+            respond_body: spec.respond_body.clone().map(Bytes::from),
+            request_headers,
+            request_templates,
+            response_templates,
+            groups,
+            ignored_vary: header_names(spec.ignore_vary.iter().flatten(), report),
+            body_bytes_max: spec.body_bytes.map(ByteSize::as_u64).filter(|bytes| *bytes > 0),
+            is_logged: spec.log != Some(false),
         }
+    }
+
+    /// Expands the headers that have placeholders. With `is_reduced`, the origin sees only the query that is in the cache key (I2).
+    pub(super) fn expand_headers(&self, url: &OwnUrl<'_>, is_reduced: bool) -> Option<Arc<ExpandedHeaders>> {
+        if !self.expands_headers {
+            return None;
+        }
+        let captures = self.groups.capture(url.path);
+        let values = url.values(&captures);
+        let query = if is_reduced { self.recipe.query.choose(url.query).sent } else { url.query.into() };
+        Some(Arc::new(ExpandedHeaders {
+            request: self.request_templates.expand(TemplateValues { query: &query, ..values }),
+            response: self.response_templates.expand(values),
+            request_id: values.request_id,
+        }))
     }
 
     /// Whether `Authorization` is this route's own credential, which the origin does not get.
@@ -212,7 +283,7 @@ impl CompiledRoute {
         let RedirectTarget { to, status } = self.redirect.as_ref()?;
         let query = normalise_query(own.query);
         let own = &OwnUrl { query: &query, ..*own };
-        let mut location = to.fill(own.values());
+        let mut location = to.fill(own.values(&self.groups.capture(own.path)));
         if location.starts_with('/') {
             location.insert_str(0, &format!("{}://{}", own.client.scheme(), own.host.authority(own.client.is_https)));
         }
@@ -232,7 +303,7 @@ impl CompiledRoute {
 }
 
 /// [`CompiledRoute::fingerprint`]. It is part of stored keys, so a setting adds to it only where it is set.
-fn fingerprint_of(spec: &RouteSettings) -> u64 {
+fn fingerprint_of(spec: &RouteSettings, groups: &PathGroups) -> u64 {
     let shaping = (&spec.strip_prefix, &spec.rewrite, spec.request_headers.expose());
     let sharing = (spec.ttl, &spec.ttl_status, spec.default_ttl, spec.set_cookie, spec.cache_authorized);
     let mut text = format!("{shaping:?}{sharing:?}");
@@ -241,6 +312,10 @@ fn fingerprint_of(spec: &RouteSettings) -> u64 {
         text += &format!("{:?}", (cookies, spec.esi, &spec.statuses, &spec.store_if, &spec.store_unless, &spec.echoed_headers));
         text.extend(spec.access.iter().map(|access| format!("{access:?}")));
     }
+    text.extend(spec.backend.upstreams.iter().flatten().map(|upstream| format!(" upstream {}", upstream.url)));
+    text.extend(spec.backend.host.iter().map(|host| format!(" host {host}")));
+    text.extend(spec.ignore_vary.iter().flatten().map(|name| format!(" ignore {name}")));
+    text.extend(groups.expressions().map(|expression| format!(" groups {expression:?}")));
     xxh3_64(text.as_bytes())
 }
 
@@ -256,10 +331,10 @@ fn is_same_page(location: &str, own: &OwnUrl<'_>) -> bool {
         && query == own.query
 }
 
-fn redirect(spec: &RouteSettings, report: &mut impl FnMut(String)) -> Option<RedirectTarget> {
+fn redirect(spec: &RouteSettings, groups: usize, report: &mut impl FnMut(String)) -> Option<RedirectTarget> {
     let text = spec.redirect.as_deref().filter(|redirect| !redirect.is_empty())?;
-    let to = UrlTemplate::new(text).map_err(&mut *report).ok()?;
-    if !["http://", "https://", "/"].iter().any(|start| to.literal_start().starts_with(start)) {
+    let to = UrlTemplate::new(text, TemplateSetting::Redirect, groups).map_err(&mut *report).ok()?;
+    if !to.is_url() && !to.is_path() {
         report(format!("`redirect` must be a URL or a path, not `{text}`"));
     }
     let status = spec.redirect_status.filter(|code| matches!(code, 301 | 302 | 303 | 307 | 308));

@@ -11,11 +11,12 @@ use super::access::{AccessInput, AccessRule};
 use super::cache_key::{KeyInput, UpstreamTarget};
 use super::client::ClientPath;
 use super::client_headers::ClientHeaders;
-use super::compiled::{CompiledRoute, EsiSettings, OwnUrl};
+use super::compiled::{CompiledRoute, EsiSettings, OwnUrl, Protection};
 use super::head::{Headers, RequestHead};
+use super::header_templates::ExpandedHeaders;
 use super::headers::{HeaderKind, wanted_protocol};
 use super::host::RequestHost;
-use super::refusal::{ALLOWED, ErrorFormat, RouteRefusal, is_handled_locally, refuse};
+use super::refusal::{ALLOWED, ErrorFormat, RouteRefusal, fixed_response, is_handled_locally, refuse};
 use super::spellings::MatchedRule;
 use super::target::TargetPath;
 use super::visible_headers::VisibleHeaders;
@@ -39,6 +40,7 @@ pub(crate) struct Route<'t> {
     /// The protocol that the client wants to upgrade to.
     pub(super) upgrade: Option<HeaderValue>,
     pub(super) is_by_target: bool,
+    pub(super) expanded: Option<Arc<ExpandedHeaders>>,
 }
 
 impl<'t> Route<'t> {
@@ -66,7 +68,7 @@ impl<'t> Route<'t> {
     }
 
     pub(crate) fn client_headers(&self, request: Headers<'_>) -> ClientHeaders {
-        ClientHeaders::new(self.settings.header_rules.as_ref(), request, self.client.is_https, self.is_protected())
+        ClientHeaders::new(self.settings.header_rules.as_ref(), self.expanded.clone(), request, self.client.is_https, self.is_protected())
     }
 
     pub(crate) fn policy(&self) -> &Policy {
@@ -165,15 +167,17 @@ impl Table {
         self.check_request(head, client.address, origin)?;
 
         let headers = VisibleHeaders { head, client: &client, host: &location.host };
-        let url = OwnUrl { client: &client, host: &location.host, path: &location.path.text, query: location.query };
+        let url = OwnUrl { client: &client, host: &location.host, path: &location.path.text, query: location.query, request_id: None };
         let MatchedRule { chosen, needs_normal_form } =
             location.match_rule(&headers, &url).map_err(|refusal| refuse(refusal, Some(origin)))?;
         let rule = chosen.found.rule;
         let settings = origin.rules.route(rule);
+        let request_id = settings.needs_request_id.then(|| self.request_ids.issue());
+        let url = OwnUrl { request_id: request_id.as_ref(), ..url };
         if let Some(response) = respond_by_rule(origin, rule, &url, head) {
             return Err(response);
         }
-        if !settings.paths.accepts(url.path) {
+        if !settings.paths.accepts(url.path) && settings.respond.is_none() {
             return Err(refuse(RouteRefusal::OutsidePrefix, Some(origin)));
         }
 
@@ -194,9 +198,13 @@ impl Table {
             && origin.client_certificates().is_none();
         let input = KeyInput { headers, url, rule_part: origin.rule_key_part(rule), uses_cache, needs_normal_form };
         let (path, rest, target) = input.build(settings);
+        if target.rewritten.as_deref().is_some_and(|target| settings.paths.has_captured_dots(target)) {
+            return Err(refuse(RouteRefusal::RewrittenDots, Some(origin)));
+        }
+        let expanded = settings.expand_headers(&url, uses_cache && head.is_read());
         let RequestHost { name, port } = location.host;
         let key = CacheKey::of_parts(name, path, rest);
-        Ok(Route { origin, rule, key, uses_cache, settings, client, port, target, upgrade, is_by_target })
+        Ok(Route { origin, rule, key, uses_cache, settings, client, port, target, upgrade, is_by_target, expanded })
     }
 
     pub(super) fn client_path(&self, headers: Headers<'_>, client_info: &ClientInfo) -> ClientPath {
@@ -247,7 +255,7 @@ impl Table {
     /// The host of an HTTP/1.0 request without one: the TLS server name, or the upstream's own if one site takes all hosts.
     fn default_host(&self, client_info: &ClientInfo) -> Option<RequestHost> {
         let by_tls = client_info.server_name.as_ref().and_then(|name| RequestHost::parse(name.as_bytes()));
-        by_tls.or_else(|| self.any_origin()?.inner.first_host().cloned())
+        by_tls.or_else(|| self.any_origin()?.backends.of(None).inner.first_host().cloned())
     }
 
     /// The checks that come before the rules: loops, methods that end here, maintenance and `Max-Forwards`.
@@ -289,7 +297,9 @@ pub(super) fn refused(refusal: RouteRefusal, origin: Option<&Arc<Origin>>, clien
 
 /// A rule's redirect or fixed status, or the response to a CORS preflight, which has no credentials.
 fn respond_by_rule(origin: &Arc<Origin>, rule: Option<usize>, url: &OwnUrl<'_>, head: &RequestHead<'_>) -> Option<Box<DirectResponse>> {
-    let (settings, headers, mut allowed) = (origin.rules.route(rule), head.headers, None);
+    let settings = origin.rules.route(rule);
+    let headers = head.headers;
+    let mut allowed = None;
     let (mut response, reason) = if let Some((status, location)) = settings.redirect(url) {
         let mut response = refuse(status, "redirect", &location, ErrorFormat::of(headers), None);
         response.headers_mut().insert(LOCATION, HeaderValue::from_str(&location).expect("a URL in normal form is ASCII"));
@@ -300,11 +310,22 @@ fn respond_by_rule(origin: &Arc<Origin>, rule: Option<usize>, url: &OwnUrl<'_>, 
         (origin.refuse(status, "cors", detail, ErrorFormat::of(headers)), "cors")
     } else {
         let status = settings.respond?;
-        (origin.refuse(status, "rule", "this response is set by a rule of this site", ErrorFormat::of(headers)), "rule")
+        let response = match &settings.respond_body {
+            Some(body) if settings.protection() == Protection::Closed => fixed_response(status, body),
+            // Content is only for clients that pass the access phase.
+            Some(_) => return None,
+            None => origin.refuse(status, "rule", "this response is set by a rule of this site", ErrorFormat::of(headers)),
+        };
+        (response, "rule")
     };
-    ClientHeaders::new(settings.header_rules.as_ref(), headers, url.client.is_https, false).apply(response.headers_mut());
+    let expanded = settings.expand_headers(url, false);
+    let client_headers = ClientHeaders::new(settings.header_rules.as_ref(), expanded, headers, url.client.is_https, false);
+    client_headers.apply(response.headers_mut());
     response.headers_mut().extend(allowed.unwrap_or_default());
-    settings.policy.apply_response_headers(response.headers_mut());
+    client_headers.apply_settings(&settings.policy, response.headers_mut(), "");
+    if let Some(id) = url.request_id {
+        response.extensions_mut().insert(*id);
+    }
     Some(Box::new(DirectResponse { response, reason, client: url.client.address, origin: Some(origin.clone()), rule }))
 }
 

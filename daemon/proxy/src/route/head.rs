@@ -63,16 +63,16 @@ impl<'a> Headers<'a> {
     }
 
     /// Calls `visit` with every header whose name may matter to the proxy, the name in lower case.
-    pub(super) fn for_each(self, mut visit: impl FnMut(&str, &'a [u8])) {
+    pub(super) fn for_each(self, mut visit: impl FnMut(&[u8], &'a [u8])) {
         match self {
-            Self::Map(map) => map.iter().for_each(|(name, value)| visit(name.as_str(), value.as_bytes())),
+            Self::Map(map) => map.iter().for_each(|(name, value)| visit(name.as_ref(), value.as_bytes())),
             Self::Lines(lines) => {
                 let mut buffer = [0; NAME_BYTES_MAX];
                 for line in lines.iter().filter(|line| !matches!(line.name.as_bytes().first(), Some(b's' | b'S'))) {
                     let Some(name) = buffer.get_mut(..line.name.len()) else { continue };
                     name.copy_from_slice(line.name.as_bytes());
                     name.make_ascii_lowercase();
-                    visit(str::from_utf8(name).unwrap_or_default(), line.value);
+                    visit(name, line.value);
                 }
             }
         }
@@ -108,19 +108,19 @@ impl<'a> HeaderSummary<'a> {
         summary
     }
 
-    fn add(&mut self, name: &str, value: &'a [u8]) {
+    fn add(&mut self, name: &[u8], value: &'a [u8]) {
         match name {
-            "host" => self.has_second_host |= self.host.replace(value).is_some(),
-            "accept-encoding" => self.is_complex |= self.accept_encoding.replace(value).is_some(),
-            "if-none-match" => self.is_complex |= self.if_none_match.replace(value).is_some(),
-            "if-modified-since" => self.is_complex |= self.if_modified_since.replace(value).is_some(),
-            "cookie" => self.has_cookie = true,
-            "authorization" => self.has_authorization = true,
-            "via" | "cdn-loop" => self.has_via = true,
-            "connection" if !value.eq_ignore_ascii_case(b"keep-alive") && !value.eq_ignore_ascii_case(b"close") => {
+            b"host" => self.has_second_host |= self.host.replace(value).is_some(),
+            b"accept-encoding" => self.is_complex |= self.accept_encoding.replace(value).is_some(),
+            b"if-none-match" => self.is_complex |= self.if_none_match.replace(value).is_some(),
+            b"if-modified-since" => self.is_complex |= self.if_modified_since.replace(value).is_some(),
+            b"cookie" => self.has_cookie = true,
+            b"authorization" => self.has_authorization = true,
+            b"via" | b"cdn-loop" => self.has_via = true,
+            b"connection" if !value.eq_ignore_ascii_case(b"keep-alive") && !value.eq_ignore_ascii_case(b"close") => {
                 (self.has_connection_options, self.is_complex) = (true, true);
             }
-            "cache-control" | "pragma" | "range" | "if-range" | "if-match" | "if-unmodified-since" => self.is_complex = true,
+            b"cache-control" | b"pragma" | b"range" | b"if-range" | b"if-match" | b"if-unmodified-since" => self.is_complex = true,
             _ => self.has_override |= HeaderKind::of_dashed(name).is_override(),
         }
     }
@@ -135,7 +135,9 @@ pub(crate) struct RequestHead<'a> {
     pub(super) absolute: Option<&'a Uri>,
     /// The path and query.
     pub(crate) target: &'a str,
-    /// The same as the client sent them. They differ only where a URI cannot hold the bytes.
+    /// The length of the path.
+    path_bytes: usize,
+    /// The path and query as the client sent them. They differ only where a URI cannot hold the bytes.
     pub(super) raw_target: &'a [u8],
     pub(crate) headers: Headers<'a>,
     pub(crate) summary: HeaderSummary<'a>,
@@ -152,6 +154,7 @@ impl<'a> RequestHead<'a> {
             version: parts.version,
             absolute: parts.uri.authority().map(|_| &parts.uri),
             target,
+            path_bytes: path_bytes(target),
             raw_target: parts.extensions.get::<RawTarget>().map_or(target.as_bytes(), |raw| &raw.0),
             headers,
             summary,
@@ -171,6 +174,7 @@ impl<'a> RequestHead<'a> {
             version: Version::HTTP_11,
             absolute: None,
             target: request.target,
+            path_bytes: path_bytes(request.target),
             raw_target: request.target.as_bytes(),
             headers,
             summary,
@@ -180,7 +184,7 @@ impl<'a> RequestHead<'a> {
     /// The same request without the parameters of a signed URL.
     pub(super) fn without_signature(&self) -> Self {
         let target = isochrone_auth::signed_url::unsigned(self.target);
-        Self { target, raw_target: target.as_bytes(), ..*self }
+        Self { target, path_bytes: path_bytes(target), raw_target: target.as_bytes(), ..*self }
     }
 
     /// GET or HEAD.
@@ -190,6 +194,10 @@ impl<'a> RequestHead<'a> {
 
     /// The path, and the query without its `?`.
     pub(super) fn path_and_query(&self) -> (&'a str, &'a str) {
-        self.target.split_once('?').unwrap_or((self.target, ""))
+        (&self.target[..self.path_bytes], self.target.get(self.path_bytes + 1..).unwrap_or_default())
     }
+}
+
+fn path_bytes(target: &str) -> usize {
+    target.find('?').unwrap_or(target.len())
 }

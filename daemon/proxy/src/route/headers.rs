@@ -27,16 +27,16 @@ impl HeaderKind {
     /// Classifies a lower-case name. An [alias](is_same_variable) of a header that matters is not forwarded.
     pub(super) fn of(name: &str) -> Self {
         if is_dashed(name) {
-            return Self::of_dashed(name);
+            return Self::of_dashed(name.as_bytes());
         }
         let dashed: String = name.bytes().map(dashed).map(char::from).collect();
-        let matters = Self::of_dashed(&dashed) != Self::EndToEnd || SET_HERE.contains(&dashed.as_str());
+        let matters = Self::of_dashed(dashed.as_bytes()) != Self::EndToEnd || SET_HERE.contains(&dashed.as_str());
         if matters { Self::HopByHop } else { Self::EndToEnd }
     }
 
     /// The same without the check for aliases.
-    pub(super) fn of_dashed(name: &str) -> Self {
-        match name.as_bytes().first() {
+    pub(super) fn of_dashed(name: &[u8]) -> Self {
+        match name.first() {
             Some(b'x') => Self::of_extension(name),
             Some(b'c' | b'f' | b'h' | b'k' | b'p' | b't' | b'u') => Self::of_standard(name),
             _ => Self::EndToEnd,
@@ -47,26 +47,28 @@ impl HeaderKind {
         matches!(self, Self::Target | Self::Path | Self::Method)
     }
 
-    fn of_standard(name: &str) -> Self {
+    fn of_standard(name: &[u8]) -> Self {
         match name {
-            "connection" | "keep-alive" | "te" | "transfer-encoding" | "upgrade" | "http2-settings" => Self::HopByHop,
-            "proxy-connection" | "proxy-authorization" => Self::HopByHop,
-            "forwarded" | "forwarded-for" | "true-client-ip" | "client-ip" | "cf-connecting-ip" | "fastly-client-ip" => Self::Client,
-            "front-end-https" => Self::Target,
+            b"connection" | b"keep-alive" | b"te" | b"transfer-encoding" | b"upgrade" | b"http2-settings" => Self::HopByHop,
+            b"proxy-connection" | b"proxy-authorization" => Self::HopByHop,
+            b"forwarded" | b"forwarded-for" | b"true-client-ip" | b"client-ip" | b"cf-connecting-ip" | b"fastly-client-ip" => Self::Client,
+            b"front-end-https" => Self::Target,
             _ => Self::EndToEnd,
         }
     }
 
-    fn of_extension(name: &str) -> Self {
+    fn of_extension(name: &[u8]) -> Self {
         match name {
-            "x-forwarded-for" | "x-forwarded-proto" | "x-forwarded" | "x-original-forwarded-for" => Self::Client,
-            "x-real-ip" | "x-client-ip" | "x-cluster-client-ip" | "x-remote-ip" | "x-remote-addr" | "x-originating-ip" => Self::Client,
-            "x-forwarded-host" | "x-forwarded-server" | "x-host" | "x-original-host" | "x-http-host-override" => Self::Target,
-            "x-forwarded-port" | "x-forwarded-scheme" | "x-forwarded-protocol" | "x-forwarded-ssl" => Self::Target,
-            "x-url-scheme" | "x-scheme" | "x-forwarded-prefix" | "x-script-name" => Self::Target,
-            "x-original-url" | "x-original-uri" | "x-rewrite-url" => Self::Path,
-            "x-forwarded-path" | "x-forwarded-uri" | "x-http-destinationurl" => Self::Path,
-            "x-http-method-override" | "x-http-method" | "x-method-override" => Self::Method,
+            b"x-forwarded-for" | b"x-forwarded-proto" | b"x-forwarded" | b"x-original-forwarded-for" => Self::Client,
+            b"x-real-ip" | b"x-client-ip" | b"x-cluster-client-ip" | b"x-remote-ip" | b"x-remote-addr" | b"x-originating-ip" => {
+                Self::Client
+            }
+            b"x-forwarded-host" | b"x-forwarded-server" | b"x-host" | b"x-original-host" | b"x-http-host-override" => Self::Target,
+            b"x-forwarded-port" | b"x-forwarded-scheme" | b"x-forwarded-protocol" | b"x-forwarded-ssl" => Self::Target,
+            b"x-url-scheme" | b"x-scheme" | b"x-forwarded-prefix" | b"x-script-name" => Self::Target,
+            b"x-original-url" | b"x-original-uri" | b"x-rewrite-url" => Self::Path,
+            b"x-forwarded-path" | b"x-forwarded-uri" | b"x-http-destinationurl" => Self::Path,
+            b"x-http-method-override" | b"x-http-method" | b"x-method-override" => Self::Method,
             _ => Self::EndToEnd,
         }
     }
@@ -77,7 +79,8 @@ const fn dashed(byte: u8) -> u8 {
 }
 
 fn is_dashed(name: &str) -> bool {
-    name.bytes().all(|byte| dashed(byte) == byte)
+    // Nearly every byte of a name is a lower-case letter.
+    name.bytes().filter(|byte| !byte.is_ascii_lowercase()).all(|byte| dashed(byte) == byte)
 }
 
 /// Whether an origin may read two lower-case header names as one. CGI turns `x-user` and `x_user` into `HTTP_X_USER`. PHP does the same with
@@ -114,7 +117,7 @@ pub(super) enum OverrideAction {
 
 impl OverrideAction {
     pub(super) fn of(name: &HeaderName, recipe: &KeyRecipe, is_proxied: bool, is_cached_read: bool) -> Self {
-        match HeaderKind::of_dashed(name.as_str()) {
+        match HeaderKind::of_dashed(name.as_ref()) {
             _ if recipe.counts(name) => Self::Forward,
             HeaderKind::Method if !is_cached_read => Self::Forward,
             HeaderKind::Target if is_proxied => Self::Key,

@@ -11,7 +11,9 @@
 //! Whatever the origin sees of a cacheable request is in the cache key, or the origin names it in `Vary` (I2).
 
 mod access;
+mod backend;
 mod cache_key;
+mod captures;
 mod client;
 mod client_headers;
 mod compiled;
@@ -19,6 +21,7 @@ mod cookies;
 mod decision;
 mod handover;
 mod head;
+mod header_templates;
 mod headers;
 mod host;
 mod key;
@@ -37,6 +40,7 @@ mod query;
 mod ranges;
 mod recipe;
 mod refusal;
+mod request_id;
 mod routed_request;
 mod rule_index;
 mod rule_warnings;
@@ -47,10 +51,12 @@ mod store_guards;
 mod table;
 mod target;
 mod template;
+mod template_warnings;
 #[cfg(test)]
 mod tests;
 mod trace;
 mod upstream_request;
+mod value_conditions;
 mod visible_headers;
 
 #[allow(deprecated)]
@@ -68,6 +74,7 @@ pub(crate) use purge_request::PurgeForm;
 pub(crate) use ranges::AddressSet;
 pub use refusal::ErrorFormat;
 pub(crate) use refusal::unavailable;
+pub(crate) use request_id::RequestId;
 pub(crate) use routed_request::{BROWSER_NO_STORE, forbids_browser_ttl};
 pub use routed_request::{RoutedRequest, Upgrade};
 pub use table::{DirectResponse, Prepared, Table, TableError, TableSettings};

@@ -6,17 +6,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicIsize, Ordering};
 
 use bytes::Bytes;
-use http::{HeaderName, HeaderValue, Response, StatusCode};
+use http::{HeaderMap, HeaderName, Response, StatusCode};
 use isochrone_config::{OriginSpec, Site, SiteAcmeSpec};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::backend::Backends;
 use super::compiled::CompiledRoute;
 use super::headers::{is_impersonal, is_same_variable};
-use super::host::RequestHost;
-use super::public_path::InnerAddresses;
 use super::ranges::AddressSet;
 use super::refusal::{ErrorFormat, refuse, token_of};
-use super::rule_warnings::{RuleWarning, rule_warnings};
+use super::rule_warnings::{RuleWarning, site_warnings};
 use super::rules::CompiledConditions;
 use super::site_rules::SiteRules;
 use super::table::TableError;
@@ -24,7 +23,6 @@ use crate::body::ResponseBody;
 use crate::cache::OriginId;
 use crate::deprecated::released_form;
 use crate::planted::PlantedBug;
-use crate::upstream::PoolSpec;
 
 /// A compiled, active origin.
 #[derive(Debug, Clone)]
@@ -35,7 +33,7 @@ pub struct Origin {
     pub spec: OriginSpec,
     /// What it was compiled from.
     pub(crate) site: Arc<Site>,
-    pub(crate) pool: PoolSpec,
+    pub(crate) backends: Backends,
     /// How many lines it has moved down in the active file.
     pub(super) line_shift: Arc<AtomicIsize>,
     /// The id stored with its cached responses.
@@ -51,15 +49,12 @@ pub struct Origin {
     pub(crate) has_key_parts: bool,
     /// Whether one of its rules is part of cache keys.
     pub(crate) has_keyed_rule: bool,
-    rule_warnings: Vec<(usize, RuleWarning)>,
+    rule_warnings: Vec<(Option<usize>, RuleWarning)>,
     /// The headers that tell the origin who a client is, on any of its routes. No client may send them.
     identity_headers: Vec<HeaderName>,
     /// The CA file for client certificates, and the header for their subject.
     client_certificates: Option<(Arc<str>, Option<HeaderName>)>,
     pub(crate) redirects_to_https: bool,
-    pub(super) inner: InnerAddresses,
-    /// The `Host` that upstreams get instead of the client's.
-    pub(super) upstream_host: Option<HeaderValue>,
     pages: Vec<(StatusRange, Bytes)>,
     maintenance_allow: AddressSet,
     purge_clients: AddressSet,
@@ -91,7 +86,7 @@ impl Origin {
         let mut general = Vec::new();
         let rules = twin.map_or_else(|| Arc::new(SiteRules::new(site, &mut general, errors)), |twin| twin.rules.clone());
         let mut report = |reason: String| general.push(reason);
-        let upstream_host = upstream_host(site, &mut report);
+        let backends = Backends::new(site, &rules, &mut report);
         let pages = pages(&site.errors, &mut report);
         let maintenance_allow = AddressSet::parse(&site.maintenance_allow, &mut report);
         let purge_clients = purge_clients.joined(&AddressSet::parse(&site.purge_clients, &mut report));
@@ -116,18 +111,16 @@ impl Origin {
             has_differing_routes,
             has_keyed_rule,
             has_key_parts: has_keyed_rule || has_identities || cached().any(|route| route.recipe.adds_parts()),
-            rule_warnings: twin.map_or_else(|| rule_warnings(site, &rules), |twin| twin.rule_warnings.clone()),
+            rule_warnings: twin.map_or_else(|| site_warnings(site, &rules), |twin| twin.rule_warnings.clone()),
             name: site.name.as_str().into(),
             spec,
-            pool: PoolSpec::of(site),
+            backends,
             site: site.clone(),
             line_shift: Arc::default(),
             id: OriginId::of(&site.name),
             settings,
             denied,
             rules,
-            inner: InnerAddresses::of(site),
-            upstream_host,
             pages,
             maintenance_allow,
             allows_private_purges: purge_clients.has_private(),
@@ -160,7 +153,7 @@ impl Origin {
             let line = |rule: usize| Some(self.site.rules[rule].line?.saturating_add_signed(line_shift));
             let name =
                 |earlier: usize| line(earlier).map_or_else(|| format!("rule {}", earlier + 1), |line| format!("the rule on line {line}"));
-            TableError { is_warning: true, ..TableError::error(&self.name, line(*index), warning.describe(name)) }
+            TableError { is_warning: true, ..TableError::error(&self.name, index.and_then(line), warning.describe(name)) }
         })
     }
 
@@ -173,6 +166,11 @@ impl Origin {
     /// The file with the CAs whose client certificates it requires, and the upstream header for their subject.
     pub(crate) fn client_certificates(&self) -> Option<(&Arc<str>, Option<&HeaderName>)> {
         self.client_certificates.as_ref().map(|(ca, header)| (ca, header.as_ref()))
+    }
+
+    /// Whether the requests of a rule appear in the access log.
+    pub(crate) fn is_logged(&self, rule: Option<usize>) -> bool {
+        rule.and_then(|rule| self.rules.rules.get(rule)).map_or(&self.rules.base, |rule| &rule.route).is_logged
     }
 
     /// Its settings.
@@ -216,6 +214,15 @@ impl Origin {
         self.identity_headers.iter().any(|own| is_same_variable(own.as_str(), name)) || route.is_alias(name)
     }
 
+    pub(super) fn remove_reserved_headers(&self, route: &CompiledRoute, headers: &mut HeaderMap) {
+        if self.identity_headers.is_empty() && route.named_headers.is_empty() {
+            return;
+        }
+        while let Some(name) = headers.keys().find(|name| self.is_reserved_header(route, name.as_str())).cloned() {
+            headers.remove(name);
+        }
+    }
+
     /// Whether a request header could name a user without being part of the cache key. Cookies and `Authorization` have rules of their own.
     pub(super) fn is_unknown_header(&self, route: &CompiledRoute, name: &str) -> bool {
         let is_known = is_impersonal(name)
@@ -225,15 +232,6 @@ impl Origin {
             || route.request_headers.iter().any(|(set, _)| set == name);
         !is_known && !PlantedBug::UnknownHeadersIgnored.is_planted()
     }
-}
-
-fn upstream_host(site: &Site, report: &mut impl FnMut(String)) -> Option<HeaderValue> {
-    let text = site.transfer.host.as_deref()?;
-    let value = HeaderValue::from_str(text).ok().filter(|value| RequestHost::parse(value.as_bytes()).is_some());
-    if value.is_none() {
-        report(format!("`{text}` is not a valid Host header for an upstream"));
-    }
-    value
 }
 
 fn pages(errors: &BTreeMap<String, String>, report: &mut impl FnMut(String)) -> Vec<(StatusRange, Bytes)> {

@@ -32,7 +32,7 @@ pub struct Policy {
     pub shield: Option<bool>,
     /// How many requests one client may send.
     pub rate_limit: Option<RateLimitSpec>,
-    /// Headers to set on responses to clients. `None` removes the header.
+    /// Headers to set on responses to clients. `None` removes the header, or stands for a value with placeholders.
     pub response_fields: Vec<(HeaderName, Option<HeaderValue>)>,
 }
 
@@ -119,11 +119,6 @@ impl Policy {
     pub(super) fn changes_caching_headers(&self) -> bool {
         let is_caching = |name: &str| matches!(name, "cache-control" | "expires" | "set-cookie") || is_targeted(name.as_bytes());
         self.browser_ttl.is_some() || self.response_fields.iter().any(|(name, _)| is_caching(name.as_str()))
-    }
-
-    /// Sets and removes the route's response headers.
-    pub(super) fn apply_response_headers(&self, headers: &mut HeaderMap) {
-        apply(&self.response_fields, headers);
     }
 
     /// Describes the settings, one per line.

@@ -1,10 +1,11 @@
 //! Rewrites request paths for the origin, and the origin's paths in responses back to public ones.
 
-use isochrone_config::{Site, UnixUpstream};
+use isochrone_config::internal::Placeholder;
+use isochrone_config::{UnixUpstream, UpstreamSpec};
 
 use super::host::RequestHost;
 use super::target::TargetPath;
-use super::template::{TemplateValues, UrlTemplate};
+use super::template::{TemplateSetting, TemplateValues, UrlTemplate};
 
 /// An address by which an origin may refer to itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,8 +20,8 @@ struct InnerAddress {
 pub(super) struct InnerAddresses(Box<[InnerAddress]>);
 
 impl InnerAddresses {
-    pub(super) fn of(spec: &Site) -> Self {
-        let upstreams = spec.upstreams.iter().filter_map(|upstream| {
+    pub(super) fn of(upstreams: &[UpstreamSpec], host: Option<&str>) -> Self {
+        let upstreams = upstreams.iter().filter_map(|upstream| {
             if let Some(socket) = UnixUpstream::parse(&upstream.url) {
                 return Some(InnerAddress { host: RequestHost::parse(b"localhost")?, base: socket.prefix.into() });
             }
@@ -29,8 +30,7 @@ impl InnerAddresses {
             let base = if path.is_empty() { String::new() } else { format!("/{}", path.trim_end_matches('/')) };
             Some(InnerAddress { host: RequestHost::parse(authority.as_bytes())?, base: base.into() })
         });
-        let configured =
-            spec.transfer.host.iter().filter_map(|host| Some(InnerAddress { host: RequestHost::parse(host.as_bytes())?, base: "".into() }));
+        let configured = host.and_then(|host| Some(InnerAddress { host: RequestHost::parse(host.as_bytes())?, base: "".into() }));
         Self(upstreams.chain(configured).collect())
     }
 
@@ -58,13 +58,13 @@ pub(super) struct PathChange {
 
 impl PathChange {
     /// Invalid settings are reported to `report` and left out.
-    pub(super) fn new(strip_prefix: Option<&str>, rewrite: Option<&str>, report: &mut impl FnMut(String)) -> Self {
+    pub(super) fn new(strip_prefix: Option<&str>, rewrite: Option<&str>, groups: usize, report: &mut impl FnMut(String)) -> Self {
         let stripped = strip_prefix.map(|prefix| prefix.trim_end_matches('/')).filter(|prefix| !prefix.is_empty());
         if let Some(prefix) = stripped.filter(|prefix| !prefix.starts_with('/')) {
             report(format!("`strip_prefix` must start with a slash, but is `{prefix}`"));
         }
-        let rewrite = rewrite.and_then(|text| UrlTemplate::new(text).map_err(&mut *report).ok());
-        if rewrite.as_ref().is_some_and(|template| !template.literal_start().starts_with('/')) {
+        let rewrite = rewrite.and_then(|text| UrlTemplate::new(text, TemplateSetting::Rewrite, groups).map_err(&mut *report).ok());
+        if rewrite.as_ref().is_some_and(|template| !template.is_path()) {
             report("`rewrite` must be a path that starts with a slash".to_owned());
         }
         // Requests are compared in normal form.
@@ -75,6 +75,21 @@ impl PathChange {
     /// Whether a path has the prefix that is stripped. Without it, a client could reach a resource under a name that no rule protects (I1).
     pub(super) fn accepts(&self, path: &str) -> bool {
         path == "*" || self.stripped.as_deref().is_none_or(|prefix| below(path, prefix).is_some())
+    }
+
+    pub(super) const fn is_set(&self) -> bool {
+        self.stripped.is_some() || self.rewrite.is_some()
+    }
+
+    pub(super) fn placeholders(&self) -> impl Iterator<Item = Placeholder> {
+        self.rewrite.iter().flat_map(UrlTemplate::placeholders)
+    }
+
+    /// Whether captures have put a dot segment into an upstream target. With `^/img(.*)` and `/static/{1}`, `/img../x` would get out of
+    /// `/static`.
+    pub(super) fn has_captured_dots(&self, target: &str) -> bool {
+        let is_plain = || TargetPath::parse(target.split('?').next().unwrap_or_default()).is_ok_and(|path| path.with_dots.is_none());
+        self.placeholders().any(|used| matches!(used, Placeholder::Capture(_))) && !is_plain()
     }
 
     /// The upstream target, or `None` if it is unchanged.
@@ -188,21 +203,15 @@ fn is_inner_domain(domain: &str, own: &RequestHost, inner: &InnerAddresses) -> b
 
 #[cfg(test)]
 mod tests {
-    use isochrone_config::{TransferSpec, UpstreamSpec};
-
     use super::*;
 
     fn change(strip_prefix: Option<&str>, rewrite: Option<&str>) -> PathChange {
-        PathChange::new(strip_prefix, rewrite, &mut |error| panic!("{error}"))
+        PathChange::new(strip_prefix, rewrite, 0, &mut |error| panic!("{error}"))
     }
 
     fn inner(urls: &[&str], host: Option<&str>) -> InnerAddresses {
-        let upstreams = urls.iter().map(|url| UpstreamSpec { url: (*url).to_owned(), weight: 1, backup: false }).collect();
-        let transfer = TransferSpec { host: host.map(str::to_owned), ..TransferSpec::default() };
-        let mut site = Site::default();
-        site.upstreams = upstreams;
-        site.transfer = transfer;
-        InnerAddresses::of(&site)
+        let upstreams: Vec<_> = urls.iter().map(|url| UpstreamSpec { url: (*url).to_owned(), weight: 1, backup: false }).collect();
+        InnerAddresses::of(&upstreams, host)
     }
 
     fn own() -> RequestHost {
@@ -220,7 +229,7 @@ mod tests {
             (Some("/blog"), Some("/wp{path}"), "/blog/a", "", Some("/wp/a")),
         ];
         for (strip, rewrite, path, query, expected) in cases {
-            let values = TemplateValues { host: "shop.example", path, query };
+            let values = TemplateValues { host: "shop.example", path, query, ..TemplateValues::default() };
             assert_eq!(change(strip, rewrite).to_upstream(values).as_deref(), expected, "{strip:?} {rewrite:?} {path}");
         }
     }

@@ -3,6 +3,7 @@
 
 use http::header::{ACCEPT_LANGUAGE, COOKIE, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
 use isochrone_config::RouteSettings;
+use isochrone_config::internal::Placeholder;
 
 use super::cookies::CookieRecipe;
 use super::key::KeyParts;
@@ -24,12 +25,13 @@ pub(super) struct KeyRecipe {
     pub(super) cookies: CookieRecipe,
     pub(super) headers: Vec<HeaderName>,
     has_device: bool,
+    pub(super) has_client_ip: bool,
     languages: Vec<HeaderValue>,
 }
 
 impl KeyRecipe {
-    /// Invalid settings are reported to `report` and left out.
-    pub(super) fn new(route: &RouteSettings, report: &mut impl FnMut(String)) -> Self {
+    /// `sent` are the placeholders whose values go upstream. Invalid settings are reported to `report` and left out.
+    pub(super) fn new(route: &RouteSettings, sent: &[Placeholder], report: &mut impl FnMut(String)) -> Self {
         let spec = &route.key;
         let headers = header_names(spec.fields.iter().flatten(), report);
         let mut languages = Vec::new();
@@ -41,7 +43,8 @@ impl KeyRecipe {
             }
         }
         Self {
-            scheme: spec.scheme,
+            scheme: spec.scheme.filter(|is_keyed| *is_keyed || !sent.contains(&Placeholder::Scheme)),
+            has_client_ip: route.key_client_ip.unwrap_or(sent.contains(&Placeholder::ClientIp)),
             query: QueryRecipe::new(spec.query.as_ref(), spec.sort, route.variant_query.as_deref().unwrap_or_default(), report),
             cookies: CookieRecipe::new(route, report),
             headers,
@@ -52,7 +55,7 @@ impl KeyRecipe {
 
     /// Whether no request header is in the key.
     pub(super) fn is_by_target(&self) -> bool {
-        self.cookies.is_transparent() && self.headers.is_empty() && !self.has_device && self.languages.is_empty()
+        self.cookies.is_transparent() && self.headers.is_empty() && !self.has_device && !self.has_client_ip && self.languages.is_empty()
     }
 
     /// Whether the settings can add a part to [`super::CacheKey::rest`].
@@ -61,6 +64,7 @@ impl KeyRecipe {
             || self.query.has_variants()
             || !self.headers.is_empty()
             || self.has_device
+            || self.has_client_ip
             || !self.languages.is_empty()
             || self.scheme == Some(true)
     }
@@ -84,7 +88,7 @@ impl KeyRecipe {
         }
     }
 
-    /// Adds the request's cookies, headers, device and language to its key.
+    /// Adds the request's cookies, headers, address, device and language to its key.
     pub(super) fn add_parts(&self, headers: &VisibleHeaders<'_>, parts: &mut KeyParts) {
         let kept = self.cookies.key_part(headers.cookies());
         if !kept.is_empty() {
@@ -94,6 +98,9 @@ impl KeyRecipe {
             if let Some(value) = headers.joined(name) {
                 parts.add(name.as_str(), &value);
             }
+        }
+        if self.has_client_ip {
+            parts.add("client_ip", headers.client.address.to_string().as_bytes());
         }
         if self.has_device {
             let (hint, agent) = (headers.values(&CLIENT_HINT_MOBILE).next(), headers.values(&USER_AGENT).next());

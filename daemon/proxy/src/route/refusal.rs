@@ -40,6 +40,10 @@ pub(super) enum RouteRefusal {
     HiddenSlash,
     #[error("the path is ambiguous: some servers read it as one that needs other credentials")]
     OtherAccess,
+    #[error("the request is ambiguous: it repeats a parameter or cookie whose value decides which credentials it needs")]
+    RepeatedValue,
+    #[error("the path would have a dot segment after it is rewritten")]
+    RewrittenDots,
     #[error("the request's target is neither a path nor a URL")]
     Target,
     #[error("the request's target is too long")]
@@ -63,7 +67,13 @@ impl RouteRefusal {
             Self::Host => "bad-host",
             Self::HostConflict => "host-conflict",
             Self::UnknownHost => "unknown-host",
-            Self::Path(_) | Self::HiddenSlash | Self::OtherAccess | Self::Target | Self::TooLong => "bad-target",
+            Self::Path(_)
+            | Self::HiddenSlash
+            | Self::OtherAccess
+            | Self::RepeatedValue
+            | Self::RewrittenDots
+            | Self::Target
+            | Self::TooLong => "bad-target",
             Self::OutsidePrefix => "outside-prefix",
             Self::Loop => "loop",
             Self::Method => "method",
@@ -74,9 +84,14 @@ impl RouteRefusal {
 
     pub(super) const fn status(self) -> StatusCode {
         match self {
-            Self::Host | Self::HostConflict | Self::Path(_) | Self::HiddenSlash | Self::OtherAccess | Self::Target => {
-                StatusCode::BAD_REQUEST
-            }
+            Self::Host
+            | Self::HostConflict
+            | Self::Path(_)
+            | Self::HiddenSlash
+            | Self::OtherAccess
+            | Self::RepeatedValue
+            | Self::RewrittenDots
+            | Self::Target => StatusCode::BAD_REQUEST,
             Self::TooLong => StatusCode::URI_TOO_LONG,
             Self::UnknownHost => StatusCode::MISDIRECTED_REQUEST,
             Self::OutsidePrefix => StatusCode::NOT_FOUND,
@@ -138,6 +153,13 @@ pub(super) fn refuse(status: StatusCode, token: &str, detail: &str, form: ErrorF
         StatusCode::METHOD_NOT_ALLOWED => drop(headers.insert(ALLOW, ALLOWED)),
         _ => {}
     }
+    response
+}
+
+/// The response of `respond` with `respond_body`.
+pub(super) fn fixed_response(status: StatusCode, body: &Bytes) -> Response<ResponseBody> {
+    let mut response = refuse(status, "", "", ErrorFormat::Page, Some(body));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     response
 }
 

@@ -14,6 +14,7 @@ use http::{Method, Response, StatusCode, Uri, response};
 use isochrone_freshness::internal::{Sharing, is_for_one_client};
 use isochrone_freshness::{NotStored, Stored, allow_stale_despite_s_maxage, remove_hop_by_hop};
 
+use super::backend::Backend;
 use super::cache_key::with_query;
 use super::client::OwnMark;
 use super::client_headers::{make_private, remove_targeted_headers};
@@ -22,8 +23,9 @@ use super::head::Headers;
 use super::headers::set_upgrade;
 use super::host::RequestHost;
 use super::query::decoded_name;
+use super::refusal::fixed_response;
 use super::target::TargetPath;
-use super::{AccessInput, AccessRule, CacheKey, ClientHeaders, ErrorFormat, Identity, Origin, Policy, RequestHead};
+use super::{AccessInput, AccessRule, CacheKey, ClientHeaders, ErrorFormat, Identity, Origin, Policy, RequestHead, RequestId};
 use crate::body::ResponseBody;
 use crate::cache::{AcceptedEncodings, vary_by_encoding};
 
@@ -104,6 +106,30 @@ impl RoutedRequest {
         }
     }
 
+    pub(crate) fn backend(&self) -> &Backend {
+        self.origin.backends.of(self.rule)
+    }
+
+    pub(crate) fn request_id(&self) -> Option<RequestId> {
+        self.client_headers.request_id()
+    }
+
+    pub(crate) fn body_bytes_max(&self) -> Option<u64> {
+        self.settings.body_bytes_max
+    }
+
+    /// The response of a route with `respond_body`, which takes the place of the origin's.
+    pub(crate) fn fixed_response(&self) -> Option<Response<ResponseBody>> {
+        let (mut head, body) = fixed_response(self.settings.respond?, self.settings.respond_body.as_ref()?).into_parts();
+        self.finish(&mut head);
+        Some(Response::from_parts(head, body))
+    }
+
+    /// Applies `cache.ignore_vary`. Clients still get `Vary` as the origin sent it.
+    pub(crate) fn ignore_vary(&self, stored: &mut Stored) {
+        stored.vary.retain(|name| !self.settings.ignored_vary.contains(name));
+    }
+
     /// Whether large files are fetched and stored in slices.
     pub(crate) fn uses_slices(&self) -> bool {
         self.settings.uses_slices
@@ -129,7 +155,7 @@ impl RoutedRequest {
 
     /// How long a fetch may take until its response headers, with all its tries.
     pub(crate) fn fetch_timeout(&self) -> Duration {
-        let transfer = &self.origin.site.transfer;
+        let transfer = &self.backend().pool.transfer;
         (transfer.connect_timeout + transfer.first_byte_timeout) * transfer.tries.max(1)
     }
 
@@ -217,8 +243,9 @@ impl RoutedRequest {
         }
         let own = RequestHost { name: self.key.host.clone(), port: self.port };
         for name in [LOCATION, CONTENT_LOCATION] {
-            let public =
-                headers.get(&name).and_then(|value| edit_text(value, |text| self.settings.paths.location(text, &own, &self.origin.inner)));
+            let public = headers
+                .get(&name)
+                .and_then(|value| edit_text(value, |text| self.settings.paths.location(text, &own, &self.backend().inner)));
             if let Some(public) = public {
                 headers.insert(name, public);
             }
@@ -233,7 +260,7 @@ impl RoutedRequest {
     fn receive_cookies(&self, headers: &mut HeaderMap, own: &RequestHost) {
         if let http::header::Entry::Occupied(mut cookies) = headers.entry(SET_COOKIE) {
             for cookie in cookies.iter_mut() {
-                if let Some(public) = edit_text(cookie, |text| self.settings.paths.cookie(text, own, &self.origin.inner)) {
+                if let Some(public) = edit_text(cookie, |text| self.settings.paths.cookie(text, own, &self.backend().inner)) {
                     *cookie = public;
                 }
             }
@@ -262,6 +289,11 @@ impl RoutedRequest {
     /// Prepares a response for the client each time it is served, after `Age` is set. Removes tags and cache-only headers, and applies the
     /// route's headers. The stored headers stay as the origin sent them, so that a 304 can update them.
     pub fn finish(&self, response: &mut response::Parts) {
+        self.finish_shared(response, "");
+    }
+
+    /// [`RoutedRequest::finish`] with a value for `{cache_status}`.
+    pub(crate) fn finish_shared(&self, response: &mut response::Parts, cache_status: &str) {
         let headers = &mut response.headers;
         while let Some(name) = headers.keys().find(|name| self.policy.is_for_caches(name.as_str())).cloned() {
             headers.remove(name);
@@ -273,19 +305,19 @@ impl RoutedRequest {
         for cookie in &self.client_cookies {
             response.headers.append(SET_COOKIE, cookie.clone());
         }
-        self.policy.apply_response_headers(&mut response.headers);
+        self.client_headers.apply_settings(&self.policy, &mut response.headers, cache_status);
         self.client_headers.protect(&mut response.headers);
     }
 
-    /// [`RoutedRequest::finish`] for a response that this cache does not share. If it may be personal, no setting opens it to outer caches.
-    pub(crate) fn finish_unshared(&self, response: &mut response::Parts) {
+    /// The same for a response that this cache does not share. If it may be personal, no setting opens it to outer caches.
+    pub(crate) fn finish_unshared(&self, response: &mut response::Parts, cache_status: &str) {
         let is_private = || {
             let is_identified =
                 [COOKIE, AUTHORIZATION].iter().any(|name| self.head.headers.contains_key(name)) || self.unknown_header(&[]).is_some();
             is_for_one_client(&response.headers, is_identified)
         };
         let must_stay_private = self.policy.changes_caching_headers() && is_private();
-        self.finish(response);
+        self.finish_shared(response, cache_status);
         if must_stay_private {
             make_private(&mut response.headers);
         }
@@ -351,7 +383,7 @@ impl RoutedRequest {
     pub fn fail(&self, status: StatusCode, detail: &str) -> Response<ResponseBody> {
         let mut response = self.origin.fail(status, detail, ErrorFormat::of(Headers::Map(&self.head.headers)));
         self.client_headers.apply(response.headers_mut());
-        self.policy.apply_response_headers(response.headers_mut());
+        self.client_headers.apply_settings(&self.policy, response.headers_mut(), "");
         // An error is never cacheable, whatever headers the route sets.
         remove_targeted_headers(response.headers_mut());
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));

@@ -1,11 +1,15 @@
 //! Finds rules that do not do what they say: those that never match, and protected paths that stay open.
 
+use std::sync::Arc;
+
 use isochrone_config::Site;
 use regex_syntax::hir::{Class, Hir, HirKind};
 
-use super::compiled::Protection;
+use super::captures::PathGroups;
+use super::compiled::{CompiledRoute, Protection};
 use super::pattern::{AnyOf, RulePattern};
 use super::site_rules::{OwnRedirect, SiteRules};
+use super::template_warnings::template_warnings;
 
 /// The most pairs of a protected and an earlier rule that are searched for a common path, in one site.
 const PAIRS_MAX: usize = 100_000;
@@ -40,8 +44,21 @@ impl RuleWarning {
     }
 }
 
-/// The warnings of a site's rules, each with its rule's index.
-pub(super) fn rule_warnings(site: &Site, rules: &SiteRules) -> Vec<(usize, RuleWarning)> {
+/// A site's warnings, each with the index of its rule, or `None` for the site's own settings.
+pub(super) fn site_warnings(site: &Site, rules: &SiteRules) -> Vec<(Option<usize>, RuleWarning)> {
+    let is_keyed_by_default = |route: &Arc<CompiledRoute>| route.policy.is_cached && route.is_keyed_by_client_by_default;
+    let own = template_warnings(&site.route, 0, rules.routes().any(is_keyed_by_default));
+    let mut warnings: Vec<_> = own.into_iter().map(|text| (None, RuleWarning::Text(text))).collect();
+    for (index, conditions) in rules.conditions.as_slice().iter().enumerate() {
+        let groups = PathGroups::of(conditions.paths.as_ref()).count();
+        let texts = template_warnings(&site.rules[index].route, groups, is_keyed_by_default(&rules.rules[index].route));
+        warnings.extend(texts.into_iter().map(|text| (Some(index), RuleWarning::Text(text))));
+    }
+    warnings.extend(match_warnings(site, rules).into_iter().map(|(index, warning)| (Some(index), warning)));
+    warnings
+}
+
+fn match_warnings(site: &Site, rules: &SiteRules) -> Vec<(usize, RuleWarning)> {
     let mut warnings = Vec::new();
     let mut pairs_left = PAIRS_MAX;
     let is_final =
@@ -108,7 +125,7 @@ fn opened_path(rules: &SiteRules, earlier: usize, protected: usize) -> Option<St
         rule.route.protection() == protection || rule.route.respond.is_some() || rule.redirect != OwnRedirect::None && !rule.restricts;
     // Rules that allow some requests, followed by one that refuses the rest.
     let is_allow_list = protection == Protection::Closed && (second.covers(first) || !first.is_by_path() && first.paths.is_some());
-    if is_harmless || is_allow_list || !first.shares_method(second) {
+    if is_harmless || is_allow_list || !first.shares_method_and_scheme(second) {
         return None;
     }
     let everything = RulePattern::Prefix((*b"/").into());

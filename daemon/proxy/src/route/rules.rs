@@ -7,6 +7,7 @@ use super::pattern::{AnyOf, RulePattern, header_patterns};
 use super::query::decoded_name;
 use super::ranges::AddressSet;
 use super::rule_index::RuleIndex;
+use super::value_conditions::{ValueConditions, ValueSource};
 use super::visible_headers::{VisibleHeaders, cookie_name};
 
 /// What conditions look at.
@@ -33,6 +34,9 @@ pub(super) struct CompiledConditions {
     headers: Vec<(HeaderName, RulePattern)>,
     cookies: Option<AnyOf>,
     clients: Option<AddressSet>,
+    query_values: ValueConditions,
+    cookie_values: ValueConditions,
+    is_https: Option<bool>,
 }
 
 impl CompiledConditions {
@@ -50,7 +54,14 @@ impl CompiledConditions {
         }
         let headers = header_patterns(&spec.fields, report);
         let clients = (!spec.client.is_empty()).then(|| AddressSet::parse(&spec.client, report));
-        Self { paths, methods, parameters, headers, cookies, clients }
+        let query_values = ValueConditions::new(ValueSource::Query, &spec.query_values, report);
+        let cookie_values = ValueConditions::new(ValueSource::Cookies, &spec.cookie_values, report);
+        Self { paths, methods, parameters, headers, cookies, clients, query_values, cookie_values, is_https: spec.is_https }
+    }
+
+    /// Whether a matching request repeats a parameter or cookie with a value that does not match.
+    pub(super) fn is_contradicted(&self, input: &RuleInput<'_>) -> bool {
+        self.query_values.is_contradicted(input) || self.cookie_values.is_contradicted(input)
     }
 
     /// The first condition that fails.
@@ -58,7 +69,7 @@ impl CompiledConditions {
         self.mismatch_in_target(input).or_else(|| self.mismatch_outside_target(input))
     }
 
-    /// The first failing condition among those that depend only on method and target.
+    /// The first failing condition among those that depend only on method, scheme and target.
     fn mismatch_in_target(&self, input: &RuleInput<'_>) -> Option<ConditionName> {
         let has_path = self.paths.as_ref().is_none_or(|paths| {
             paths.matches(input.decoded) || input.path.len() != input.decoded.len() && paths.matches(input.path.as_bytes())
@@ -72,6 +83,8 @@ impl CompiledConditions {
             () if !has_path => Some("path"),
             () if !has_method => Some("method"),
             () if !self.parameters.as_ref().is_none_or(has_parameter) => Some("query"),
+            () if !self.query_values.matches(input) => Some("query_value"),
+            () if self.is_https.is_some_and(|is_https| is_https != input.headers.client.is_https) => Some("scheme"),
             () => None,
         }
     }
@@ -88,6 +101,7 @@ impl CompiledConditions {
             () if !self.cookies.as_ref().is_none_or(|names| input.headers.cookies().any(|cookie| names.matches(cookie_name(cookie)))) => {
                 Some("cookie")
             }
+            () if !self.cookie_values.matches(input) => Some("cookie_value"),
             () if !self.clients.as_ref().is_none_or(|ranges| ranges.contains(input.headers.client.address)) => Some("client"),
             () => None,
         }
@@ -96,12 +110,16 @@ impl CompiledConditions {
     /// Whether matching needs more than host and target. That includes a rule for HEAD without GET, since both methods share a target.
     fn needs_more_than_target(&self) -> bool {
         let splits_head = self.methods.contains(&Method::HEAD) && !self.methods.contains(&Method::GET);
-        !self.headers.is_empty() || self.cookies.is_some() || self.clients.is_some() || splits_head
+        !self.headers.is_empty() || self.cookies.is_some() || !self.cookie_values.is_empty() || self.clients.is_some() || splits_head
     }
 
     /// Whether it can match one request and not another that has the same cache key.
     pub(super) fn is_conditional(&self) -> bool {
-        self.needs_more_than_target() || self.parameters.is_some() || !self.methods.is_empty() && !self.methods.contains(&Method::GET)
+        self.needs_more_than_target()
+            || self.parameters.is_some()
+            || !self.query_values.is_empty()
+            || self.is_https.is_some()
+            || !self.methods.is_empty() && !self.methods.contains(&Method::GET)
     }
 
     /// Whether this rule is known to match every request that `other` matches.
@@ -122,6 +140,9 @@ impl CompiledConditions {
         (all_paths || covers(&self.paths, &other.paths))
             && (self.methods.is_empty() || !other.methods.is_empty() && other.methods.iter().all(takes))
             && (self.parameters.is_none() || other.parameters.is_some() && covers(&self.parameters, &other.parameters))
+            && self.query_values.covers(&other.query_values)
+            && self.cookie_values.covers(&other.cookie_values)
+            && (self.is_https.is_none() || self.is_https == other.is_https)
             && self.headers.iter().all(has_same)
             && (self.cookies.is_none() || other.cookies.is_some() && covers(&self.cookies, &other.cookies))
             && match (&self.clients, &other.clients) {
@@ -136,8 +157,11 @@ impl CompiledConditions {
         self.methods.is_empty() && !self.is_conditional()
     }
 
-    /// Whether a request can have a method that both rules match.
-    pub(super) fn shares_method(&self, other: &Self) -> bool {
+    /// Whether a request can have a method and a scheme that both rules match.
+    pub(super) fn shares_method_and_scheme(&self, other: &Self) -> bool {
+        if self.is_https.zip(other.is_https).is_some_and(|(one, other)| one != other) {
+            return false;
+        }
         let takes_any = |one: &Self, other: &Self| {
             one.methods.is_empty() || other.methods.iter().any(|method| one.methods.contains(method) || one.matches_head(method))
         };

@@ -3,10 +3,12 @@
 //! The first rule that matches applies. The exception is a rule whose redirect would lead to the request's own URL, such as one that sends
 //! `/admin/*` to HTTPS. Only its redirect is skipped. It keeps its other settings, and hides no restriction of the rules after it (I8).
 
+use std::cell::Cell;
 use std::sync::Arc;
 
-use isochrone_config::{RouteSettings, Site};
+use isochrone_config::{BackendSettings, RouteSettings, Site};
 
+use super::captures::PathGroups;
 use super::compiled::{CompiledRoute, OwnUrl, Protection};
 use super::rules::{CompiledConditions, RuleFound, RuleInput, RuleList};
 use super::table::TableError;
@@ -31,6 +33,7 @@ pub(super) struct CompiledRule {
     /// Whether the rule itself requires credentials, or has `respond`.
     pub(super) restricts: bool,
     pub(super) redirect: OwnRedirect,
+    pub(super) backend: BackendSettings,
     /// The nearest earlier rule with [`OwnRedirect::WithSettings`] that matches all of this rule's requests. This one inherits from it.
     pub(super) parent: Option<usize>,
 }
@@ -54,7 +57,7 @@ pub(super) struct ChosenRule {
 impl SiteRules {
     /// Adds the errors of the site's own settings to `general`, and those of its rules to `errors`.
     pub(super) fn new(site: &Site, general: &mut Vec<String>, errors: &mut Vec<TableError>) -> Self {
-        let base = Arc::new(CompiledRoute::new(site.profile, &site.route, &mut |reason| general.push(reason)));
+        let base = Arc::new(CompiledRoute::new(site.profile, &site.route, PathGroups::default(), &mut |reason| general.push(reason)));
         let mut conditions: Vec<CompiledConditions> = Vec::new();
         let mut rules = Vec::new();
         let mut parents: Vec<(usize, RouteSettings)> = Vec::new();
@@ -68,13 +71,15 @@ impl SiteRules {
             };
             let parent = parents.iter().rev().find(|(parent, _)| conditions[*parent].covers(&conditions[index]));
             let own = parent.map_or_else(|| rule.route.clone(), |(_, outer)| inherit(site, outer, &rule.route));
-            let route = CompiledRoute::new(site.profile, &site.route.overlay(&own), &mut |reason| reasons.push(reason));
+            let groups = PathGroups::of(conditions[index].paths.as_ref());
+            let route = CompiledRoute::new(site.profile, &site.route.overlay(&own), groups, &mut |reason| reasons.push(reason));
             let is_parent = redirect == OwnRedirect::WithSettings && route.may_redirect_to_itself();
             rules.push(CompiledRule {
                 route: Arc::new(route),
                 sets_access: own.access.is_some(),
                 restricts: own.needs_credentials() || own.respond.is_some(),
                 redirect,
+                backend: own.backend.clone(),
                 parent: parent.map(|(parent, _)| *parent),
             });
             if is_parent {
@@ -114,10 +119,18 @@ impl SiteRules {
     pub(super) fn choose(&self, conditions: &RuleList, input: &RuleInput<'_>, url: &OwnUrl<'_>) -> ChosenRule {
         let skips_redirect =
             |index: usize| self.rules[index].redirect != OwnRedirect::None && self.rules[index].route.redirect(url).is_none();
+        let has_contradiction = Cell::new(false);
         let is_void = |index: usize| {
+            // The origin may read the other value, so the request gets no exception from a later rule's protection (I8).
+            if conditions.as_slice()[index].is_contradicted(input) {
+                has_contradiction.set(true);
+                if self.folded.is_some() && !self.rules[index].restricts {
+                    return true;
+                }
+            }
             (self.rules[index].redirect == OwnRedirect::Alone || PlantedBug::RedirectRuleSkipped.is_planted()) && skips_redirect(index)
         };
-        let mut chosen = ChosenRule { found: conditions.find(input, is_void), is_ambiguous: false };
+        let mut chosen = ChosenRule { found: conditions.find(input, is_void), is_ambiguous: has_contradiction.get() };
         let Some(mut applied) = chosen.found.rule else { return chosen };
         let mut last = applied;
         while skips_redirect(last) {
@@ -135,6 +148,7 @@ impl SiteRules {
             }
             last = next;
         }
+        chosen.is_ambiguous |= has_contradiction.get();
         chosen.found.rule = Some(applied);
         chosen
     }

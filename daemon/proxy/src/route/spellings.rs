@@ -13,7 +13,7 @@ use super::compiled::{OwnUrl, Protection};
 use super::decision::Location;
 use super::pattern::{AnyOf, RulePattern, fold_case};
 use super::refusal::RouteRefusal;
-use super::rules::{RuleInput, RuleList};
+use super::rules::{RuleFound, RuleInput, RuleList};
 use super::site_rules::{ChosenRule, SiteRules};
 use super::target::decode_path;
 use super::visible_headers::VisibleHeaders;
@@ -63,6 +63,13 @@ impl Location<'_, '_> {
                 chosen = checked?;
             }
         }
+        if let Some(rule) = chosen.found.rule
+            && rules.folded.is_some()
+            && matches!(rules.protection(Some(rule)), Protection::Credentials(_))
+            && rules.conditions.as_slice()[rule].is_contradicted(&spellings.input(path, path.as_bytes()))
+        {
+            return Err(RouteRefusal::RepeatedValue);
+        }
         let sent = headers.head.path_and_query().0;
         Ok(MatchedRule { chosen, needs_normal_form: sent != url.path && self.needs_normal_form(&spellings, sent, chosen.found.rule) })
     }
@@ -75,7 +82,8 @@ impl Location<'_, '_> {
         }
         if let Some(path) = &self.path.with_dots {
             // `..` would lead out of a path in the upstream's URL. Beside doubled or encoded slashes, servers resolve it differently.
-            let is_unsafe = self.origin.inner.has_bases() || ["//", "%2F", "%5C"].iter().any(|slash| path.contains(slash));
+            let is_unsafe =
+                self.origin.backends.of(rule).inner.has_bases() || ["//", "%2F", "%5C"].iter().any(|slash| path.contains(slash));
             return is_unsafe || rules.folded.is_some() || spellings.choose(path).found.rule != rule;
         }
         let undecoded = || rules.choose(&rules.conditions, &spellings.input(sent, sent.as_bytes()), spellings.url);
@@ -89,6 +97,9 @@ impl Spellings<'_> {
     }
 
     fn choose(&self, path: &str) -> ChosenRule {
+        if self.rules.rules.is_empty() {
+            return ChosenRule { found: RuleFound { rule: None, is_by_target: true }, is_ambiguous: false };
+        }
         self.rules.choose(&self.rules.conditions, &self.input(path, &decode_path(path)), self.url)
     }
 

@@ -19,6 +19,7 @@ use super::Origin;
 use super::client::OwnMark;
 use super::head::RequestHead;
 use super::ranges::{AddressSet, canonical};
+use super::request_id::RequestIds;
 use super::routed_request::RoutedRequest;
 use crate::body::ResponseBody;
 use crate::client_info::ClientInfo;
@@ -90,6 +91,7 @@ pub struct Table {
     /// Whether any origin accepts purges as GET or POST.
     pub(super) has_plain_purges: bool,
     pub(super) own_mark: Arc<OwnMark>,
+    pub(super) request_ids: Arc<RequestIds>,
     /// The sites of the last result of [`Table::successor`].
     next_sites: Mutex<Arc<CompiledSites>>,
 }
@@ -101,6 +103,11 @@ impl Default for Table {
 }
 
 impl Table {
+    /// A table without sites. Its successors derive request ids from `seed`.
+    pub(crate) fn with_seed(seed: u64) -> Self {
+        Self { request_ids: Arc::new(RequestIds::new(seed)), ..Self::default() }
+    }
+
     /// Compiles the origins of a cluster file.
     ///
     /// # Errors
@@ -116,7 +123,8 @@ impl Table {
     /// All their errors and warnings.
     pub fn successor(&self, sites: &SiteList, settings: TableSettings) -> Result<Self, Vec<TableError>> {
         let last = Arc::clone(&lock(&self.next_sites));
-        let table = Self::recompile(sites, settings, [&self.sites, &last])?;
+        let mut table = Self::recompile(sites, settings, [&self.sites, &last])?;
+        table.request_ids = Arc::clone(&self.request_ids);
         *lock(&self.next_sites) = Arc::clone(&table.sites);
         Ok(table)
     }
@@ -131,6 +139,7 @@ impl Table {
             trusted,
             uses_forwarded,
             own_mark: Arc::new(OwnMark::new(&own_name)),
+            request_ids: Arc::default(),
             next_sites: Mutex::default(),
         })
     }

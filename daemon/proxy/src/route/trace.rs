@@ -69,9 +69,11 @@ impl Table {
         let rules = located.origin.rules.conditions.as_slice();
         let before = rules.iter().enumerate().take(rule.unwrap_or(rules.len()));
         let skipped = before.map(|(index, conditions)| {
-            let reason = conditions
-                .first_mismatch(&input)
-                .map_or_else(|| "it would redirect to the same URL".to_owned(), |condition| format!("`{condition}` does not match"));
+            let reason = match conditions.first_mismatch(&input) {
+                Some(condition) => format!("`{condition}` does not match"),
+                None if conditions.is_contradicted(&input) => "a parameter or cookie is repeated with another value".to_owned(),
+                None => "it would redirect to the same URL".to_owned(),
+            };
             format!("{}: {reason}", rule_name(located.origin, Some(index)))
         });
         Some(skipped.collect())
@@ -108,6 +110,9 @@ fn rule_name(origin: &Origin, rule: Option<usize>) -> String {
 }
 
 fn outcome_of(request: &RoutedRequest) -> String {
+    if let Some(status) = request.settings.respond {
+        return format!("the proxy responds with {}: rule", status.as_u16());
+    }
     let cache = if request.uses_cache { "looked up in the cache; on a miss," } else { "bypasses the cache;" };
     let host = request.head.headers.get(http::header::HOST).map_or("", |host| host.to_str().unwrap_or_default());
     format!("{cache} sent to the origin as {} {} for {host}", request.head.method, request.head.uri)

@@ -45,9 +45,7 @@ impl Table {
                 headers.remove(name);
             }
         }
-        while let Some(name) = headers.keys().find(|name| route.origin.is_reserved_header(route.settings, name.as_str())).cloned() {
-            headers.remove(name);
-        }
+        route.origin.remove_reserved_headers(route.settings, headers);
         // Growing the map later would copy all of it.
         headers.reserve(ADDED_HEADERS);
         route.client.write_headers(headers, &host);
@@ -60,10 +58,13 @@ impl Table {
         }
         let accept_encoding = set_accept_encoding(&route, headers);
         let client_etags = if route.policy().is_compressed { restore_etags(&head.method, headers, accept_encoding.as_ref()) } else { None };
-        headers.insert(HOST, route.origin.upstream_host.clone().unwrap_or(authority));
+        headers.insert(HOST, route.origin.backends.of(route.rule).host.clone().unwrap_or(authority));
         self.own_mark.sign_request(headers, head.version);
         set_surrogate_capability(&route, headers);
         apply(&route.settings.request_headers, headers);
+        if let Some(expanded) = &route.expanded {
+            expanded.add_to_request(headers);
+        }
         let client = route.client();
         Ok(Box::new(RoutedRequest {
             upgrade: route.upgrade.map_or(Upgrade::None, |protocol| request_upgrade(&mut head, protocol, client)),

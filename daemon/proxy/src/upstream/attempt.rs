@@ -52,7 +52,7 @@ pub(super) async fn try_once(
 ) -> Attempt {
     let began = Instant::now();
     server.meter.tries.increment(1);
-    let mut lease = match server.connect(outgoing.need(&server.opener.url, transfer.send_proxy > 0, opened_after, began)).await {
+    let mut lease = match server.connect(outgoing.need(&server.opener.url, transfer.send_proxy > 0, opened_after, began), transfer).await {
         Ok(lease) => lease,
         Err(error) => {
             if let NoConnection::Unreachable(reason) = &error {

@@ -33,7 +33,6 @@ pub(super) struct ConnectionOpener {
     /// `None` for an upstream without TLS.
     pub(super) tls: Option<Arc<UpstreamTlsFiles>>,
     pub(super) send_proxy: u8,
-    pub(super) connect_timeout: Duration,
     /// Seeds the order of addresses, and is incremented by each connection.
     pub(super) seed: AtomicU64,
     /// The address family that last succeeded is tried first.
@@ -49,9 +48,10 @@ impl ConnectionOpener {
         &self,
         need: &ConnectionNeed,
         slot: ConnectionPermit,
+        connect_timeout: Duration,
     ) -> Result<(UpstreamConnection, ConnectionFacts), String> {
         let epoch = self.names.epoch();
-        let (address, mut io) = self.reach().await?;
+        let (address, mut io) = self.reach(connect_timeout).await?;
         if self.send_proxy > 0 {
             let header = proxy_protocol::header(self.send_proxy, need.identity.client, address);
             io.write_all(&header).await.map_err(|error| format!("cannot send the PROXY header: {error}"))?;
@@ -80,11 +80,11 @@ impl ConnectionOpener {
     }
 
     /// Connects to one of the upstream's addresses. If all fail, it resolves the name again.
-    async fn reach(&self) -> Result<(SocketAddr, Box<dyn Io>), String> {
+    async fn reach(&self, connect_timeout: Duration) -> Result<(SocketAddr, Box<dyn Io>), String> {
         if let Some(path) = &self.url.socket {
             // The PROXY header needs a destination in the client's address family.
             let address = (Ipv4Addr::LOCALHOST, self.url.port).into();
-            return Ok((address, unix_socket::connect(&*self.net, path, self.connect_timeout).await?));
+            return Ok((address, unix_socket::connect(&*self.net, path, connect_timeout).await?));
         }
         let endpoints = self.names.endpoints().await?;
         let error = match self.dial(&endpoints).await {

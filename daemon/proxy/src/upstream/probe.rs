@@ -54,7 +54,7 @@ impl HealthProbe {
         let need = outgoing.need(url, false, None, Instant::now());
         // Health checks do not count against `max_connections`.
         let slot = UpstreamCapacity::new(0, 0).slot().expect("there is no bound");
-        let (mut connection, _) = server.opener.open(&need, slot).await?;
+        let (mut connection, _) = server.opener.open(&need, slot, self.spec.timeout).await?;
         let response = exchange(&mut connection, url, &outgoing, Instant::now(), self.spec.timeout, self.spec.timeout).await;
         let status = response.map_err(|error| error.to_string())?.status();
         if status.is_success() || status.is_redirection() { Ok(()) } else { Err(format!("it responded with {status}")) }

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use isochrone_config::TransferSpec;
 use tokio::sync::{Mutex as AsyncMutex, MutexGuard as AsyncMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
@@ -28,8 +29,6 @@ pub(super) struct UpstreamServer {
     pub(super) health: ServerHealth,
     pub(super) latency: SmoothedLatency,
     pub(super) in_flight: AtomicUsize,
-    /// How long a request waits for one of `max_connections`.
-    pub(super) queue_timeout: Duration,
     /// Held while opening a connection that the waiting requests may be able to share.
     pub(super) opening: AsyncMutex<()>,
     /// TLS connections turned out to speak HTTP/1.1.
@@ -127,7 +126,11 @@ impl UpstreamServer {
     }
 
     /// Obtains a connection: the client's own, an idle one, a new one, or the next one that becomes free.
-    pub(super) async fn connect(self: &Arc<Self>, mut need: ConnectionNeed) -> Result<ConnectionLease, NoConnection> {
+    pub(super) async fn connect(
+        self: &Arc<Self>,
+        mut need: ConnectionNeed,
+        transfer: &TransferSpec,
+    ) -> Result<ConnectionLease, NoConnection> {
         let request = self.begin();
         let mut large_window = None;
         if self.capacity.is_bounded() {
@@ -138,7 +141,7 @@ impl UpstreamServer {
             need.has_large_window = large_window.is_some();
         }
         let (connection, is_reused) = loop {
-            let (mut connection, is_reused) = self.obtain(&need).await?;
+            let (mut connection, is_reused) = self.obtain(&need, transfer).await?;
             if !is_reused || need.is_idempotent || !connection.0.has_just_closed().await {
                 break (connection, is_reused);
             }
@@ -148,23 +151,31 @@ impl UpstreamServer {
         Ok(ConnectionLease { request, connection: Some(connection), owner: need.owner, is_reused, _large_window })
     }
 
-    async fn obtain(&self, need: &ConnectionNeed) -> Result<((UpstreamConnection, ConnectionFacts), bool), NoConnection> {
+    async fn obtain(
+        &self,
+        need: &ConnectionNeed,
+        transfer: &TransferSpec,
+    ) -> Result<((UpstreamConnection, ConnectionFacts), bool), NoConnection> {
         if let ConnectionOwner::Client(pinned, client) = &need.owner
             && let Some(taken) = pinned.take(&self.url, *client, &need.identity)
         {
             Ok((taken, true))
         } else if self.capacity.is_bounded() {
-            let connection = Box::pin(timeout(self.queue_timeout, self.queue(need))).await;
+            let connection = Box::pin(timeout(transfer.first_byte_timeout, self.queue(need, transfer.connect_timeout))).await;
             connection.unwrap_or_else(|_| Err(NoConnection::Full(self.capacity.exhausted())))
         } else if let Some(taken) = self.connections.take(need, &self.opener.names, false, need.since) {
             Ok((taken, true))
         } else {
-            self.open(need, self.capacity.slot().expect("there is no bound")).await
+            self.open(need, self.capacity.slot().expect("there is no bound"), transfer.connect_timeout).await
         }
     }
 
     /// Obtains a connection under `max_connections`, first come, first served.
-    async fn queue(&self, need: &ConnectionNeed) -> Result<((UpstreamConnection, ConnectionFacts), bool), NoConnection> {
+    async fn queue(
+        &self,
+        need: &ConnectionNeed,
+        connect_timeout: Duration,
+    ) -> Result<((UpstreamConnection, ConnectionFacts), bool), NoConnection> {
         let mut place = None;
         loop {
             if place.is_some() || !self.capacity.has_queue() {
@@ -175,7 +186,7 @@ impl UpstreamServer {
                 }
                 if let Some(slot) = self.capacity.slot() {
                     self.capacity.release();
-                    return self.open(need, slot).await;
+                    return self.open(need, slot, connect_timeout).await;
                 }
                 // An idle connection with another identity may be using up the limit.
                 self.connections.evict();
@@ -194,17 +205,18 @@ impl UpstreamServer {
         &self,
         need: &ConnectionNeed,
         slot: ConnectionPermit,
+        connect_timeout: Duration,
     ) -> Result<((UpstreamConnection, ConnectionFacts), bool), NoConnection> {
         Box::pin(self.opener.names.first_lookup()).await;
         // Boxed, or the state of a TLS handshake would enlarge every request's future.
-        let opened = Box::pin(timeout(self.opener.connect_timeout, async {
+        let opened = Box::pin(timeout(connect_timeout, async {
             let opening = self.wait_for_shared(need).await;
             if opening.is_some()
                 && let Some(taken) = self.connections.take(need, &self.opener.names, false, Instant::now())
             {
                 return Ok((taken, true));
             }
-            let (connection, facts) = self.opener.open(need, slot).await?;
+            let (connection, facts) = self.opener.open(need, slot, connect_timeout).await?;
             match &connection {
                 _ if need.needs_own_connection() => {}
                 UpstreamConnection::ExtendedConnect(..) => {}
@@ -215,7 +227,7 @@ impl UpstreamServer {
         }));
         let timed_out = || {
             let cause = if self.opener.names.is_looked_up() { "" } else { ": the name servers have not responded yet" };
-            format!("no connection within connect_timeout = {:?}{cause}", self.opener.connect_timeout)
+            format!("no connection within connect_timeout = {connect_timeout:?}{cause}")
         };
         opened.await.unwrap_or_else(|_| Err(timed_out())).map_err(NoConnection::Unreachable)
     }

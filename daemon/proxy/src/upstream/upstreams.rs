@@ -60,9 +60,16 @@ impl PoolSpec {
         }
     }
 
-    /// Whether an upstream can keep its connections.
+    /// Whether two pools can share an upstream with its connections, limits and health. `Host` and the timeouts belong to each request.
     fn has_same_connection_settings(&self, other: &Self) -> bool {
-        self.transfer == other.transfer && self.health == other.health && self.host == other.host
+        let comparable = TransferSpec {
+            host: other.transfer.host.clone(),
+            connect_timeout: other.transfer.connect_timeout,
+            first_byte_timeout: other.transfer.first_byte_timeout,
+            between_bytes_timeout: other.transfer.between_bytes_timeout,
+            ..self.transfer.clone()
+        };
+        comparable == other.transfer && self.health == other.health && (self.health.is_none() || self.host == other.host)
     }
 }
 
@@ -74,7 +81,7 @@ struct KeptPool {
     sweeps: AtomicU32,
 }
 
-/// By origin name. An origin has several pools, newest first, for some time after its settings change.
+/// By origin name. An origin has several pools, newest first: for its rules, and for some time after its settings change.
 type OriginPools = BTreeMap<String, Vec<Arc<KeptPool>>>;
 
 /// Adding a pool copies one shard, so thousands of origins can be added one at a time.
@@ -138,14 +145,13 @@ impl Upstreams {
 
     fn build(&self, spec: &PoolSpec, earlier: &[Arc<KeptPool>]) -> Pool {
         let meter = Arc::new(UpstreamMeter::new(&spec.name));
-        let reusable: Vec<&PoolMember> =
-            earlier.iter().filter(|kept| kept.basis.has_same_connection_settings(spec)).flat_map(|kept| &kept.pool.members).collect();
         let tls = OnceLock::new();
         let (mut members, mut errors) = (Vec::new(), Vec::new());
         for upstream in &spec.upstreams {
-            let known = reusable.iter().find(|member| *member.server.url == *upstream.url).map(|member| Arc::clone(&member.server));
-            let previous = earlier.iter().flat_map(|kept| &kept.pool.members).find(|member| *member.server.url == *upstream.url);
-            let previous_health = previous.map(|member| &member.server.health);
+            let all = earlier.iter().flat_map(|kept| kept.pool.members.iter().map(|member| (&kept.basis, &member.server)));
+            let mut same_url = all.filter(|(_, server)| *server.url == *upstream.url).peekable();
+            let previous_health = same_url.peek().map(|(_, server)| &server.health);
+            let known = same_url.find(|(basis, _)| basis.has_same_connection_settings(spec)).map(|(_, server)| Arc::clone(server));
             let server = known.map_or_else(|| self.serve(&upstream.url, spec, &tls, &meter, previous_health), Ok);
             match server {
                 Ok(server) => members.push(PoolMember { server, weight: upstream.weight, is_backup: upstream.backup }),
@@ -182,7 +188,6 @@ impl Upstreams {
             names,
             tls,
             send_proxy: transfer.send_proxy,
-            connect_timeout: transfer.connect_timeout,
             seed: AtomicU64::new(self.next_seed()),
             starts_with_v4: AtomicBool::new(false),
         };
@@ -195,7 +200,6 @@ impl Upstreams {
                 .map_or_else(|| ServerHealth::new(limits(basis)), |health| health.carry_over(limits(basis), basis.health.is_some())),
             latency: SmoothedLatency::new(Instant::now()),
             in_flight: AtomicUsize::new(0),
-            queue_timeout: transfer.first_byte_timeout,
             opening: tokio::sync::Mutex::new(()),
             is_http1: AtomicBool::new(false),
             large_windows: Arc::clone(&self.large_windows),

@@ -15,7 +15,7 @@ use isochrone_test_origin::Reply;
 use proptest::prelude::*;
 use tokio::runtime::Builder;
 
-use crate::scripted_site::Site;
+use crate::scripted_site::{ClientResponse, Site};
 
 const NOW: WallMicros = WallMicros(1_000_000_000);
 
@@ -168,16 +168,38 @@ proptest! {
         noise in prop::option::weighted(0.1, any::<Vec<u8>>()),
         request in prop::sample::select(vec!["", "range: bytes=1-3", "if-none-match: \"1\"", "accept-encoding: br", "accept-language: de"]),
     ) {
-        let bytes: Arc<[u8]> = noise.unwrap_or_else(|| mutated(response.as_bytes(), &edits)).into();
-        let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
-        runtime.block_on(async {
-            let site = Site::new(move |_| Reply::raw(&bytes));
-            let limit = Duration::from_secs(300);
-            let first = tokio::time::timeout(limit, site.fetch("GET", "/", request)).await.expect("an end");
-            let second = tokio::time::timeout(limit, site.fetch("GET", "/", request)).await.expect("an end");
-            if second.cache_status().starts_with("isochrone; hit") && first.status == second.status {
-                assert_eq!(first.body, second.body);
-            }
-        });
+        fetch_twice(noise.unwrap_or_else(|| mutated(response.as_bytes(), &edits)).into(), request);
     }
+}
+
+/// Only the first client gets it compressed, because its length is not known yet.
+#[test]
+fn a_short_body_without_a_length_is_the_same_for_the_next_client() {
+    assert!(fetch_twice(RESPONSE.replace("content-length", "other").as_bytes().into(), "accept-encoding: br"));
+}
+
+/// Returns whether the second request was a hit.
+fn fetch_twice(response: Arc<[u8]>, request: &str) -> bool {
+    let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
+    runtime.block_on(async {
+        let site = Site::new(move |_| Reply::raw(&response));
+        let limit = Duration::from_secs(300);
+        let first = tokio::time::timeout(limit, site.fetch("GET", "/", request)).await.expect("an end");
+        let second = tokio::time::timeout(limit, site.fetch("GET", "/", request)).await.expect("an end");
+        let is_hit = second.cache_status().starts_with("isochrone; hit");
+        if is_hit && first.status == second.status {
+            assert_eq!(content(first), content(second));
+        }
+        is_hit
+    })
+}
+
+fn content(response: ClientResponse) -> Result<Vec<u8>, isochrone_proxy::BodyError> {
+    let body = response.body?;
+    if response.headers.get("content-encoding").is_none_or(|encoding| encoding != "br") {
+        return Ok(body.into());
+    }
+    let mut decoded = Vec::new();
+    brotli::BrotliDecompress(&mut &body[..], &mut decoded).expect("valid Brotli");
+    Ok(decoded)
 }

@@ -53,7 +53,7 @@ impl AuthDenial {
     }
 
     /// Only the log gets `cause`, which may name internal hosts.
-    pub(super) fn unavailable(cause: impl Display) -> Self {
+    pub(in crate::pipeline) fn unavailable(cause: impl Display) -> Self {
         let mut denial = Self::new(StatusCode::SERVICE_UNAVAILABLE, "auth-unavailable", "the credentials cannot be checked at the moment");
         denial.0.warning = Some(cause.to_string());
         denial

@@ -35,6 +35,9 @@ impl RoutedRequest {
         let settings = [
             ("access", self.access().map(|access| format!("{}, which this explanation does not check", access.name()))),
             ("client_certificates", word(self.origin.client_certificates().is_some(), "required")),
+            ("upstreams", list(&spec.backend.upstreams.as_ref().map(|all| all.iter().map(|upstream| upstream.url.clone()).collect()))),
+            ("request.body_bytes", spec.body_bytes.map(|bytes| bytes.to_string())),
+            ("cache.ignore_vary", list(&spec.ignore_vary)),
             ("cors.origins", list(&spec.cors.as_ref().map(|cors| cors.origins.clone()))),
             ("bypass.cookies", list(&spec.bypass_cookies)),
             ("key.cookies", list(&spec.key.cookies).or_else(|| word(spec.key.cookies.is_some(), "none"))),
@@ -64,13 +67,14 @@ impl RoutedRequest {
         let mut names = cookies.map(|cookie| cookie_name(cookie).trim_ascii());
         let reason = match () {
             () if self.uses_cache => return None,
+            () if self.settings.respond.is_some() => "the route has `respond`",
             () if !self.policy.is_cached => "the route has `cache = \"off\"`",
             () if self.upgrade != Upgrade::None => "the request asks for a protocol upgrade",
             () if self.origin.site.maintenance => "the site is in maintenance mode",
             () if sent.contains_key(AUTHORIZATION) && !self.settings.caches_authorized => "the request has `Authorization`",
             () => match names.find(|name| self.settings.bypass.matches(name)) {
                 Some(name) => return Some(format!("the cookie `{}` is in `bypass.cookies`", shown(&String::from_utf8_lossy(name)))),
-                None => "the path is ambiguous, or the connection is authenticated with NTLM or Negotiate",
+                None => "the path or a repeated value is ambiguous, or the connection is authenticated with NTLM or Negotiate",
             },
         };
         Some(reason.to_owned())

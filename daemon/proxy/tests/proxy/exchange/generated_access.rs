@@ -17,7 +17,7 @@ use crate::scripted_site::Site;
 /// The origin's pages, by their plain names.
 const PAGES: [&str; 7] = ["/admin/", "/admin/users", "/admin/a.css", "/admin/open/a", "/Docs/a", "/Docs/a.css", "/report"];
 const PATTERNS: [&str; 8] = ["/admin/*", "/admin/open/*", "/Docs/*", "*.css", "/report", "/*", "re:^/(admin|Docs)/", "/admin/{users,b}"];
-const OTHER_SETTINGS: [&str; 12] = [
+const OTHER_SETTINGS: [&str; 16] = [
     HTTPS,
     "cache.mode = 'off'",
     "cache.ttl = '1h'",
@@ -27,6 +27,10 @@ const OTHER_SETTINGS: [&str; 12] = [
     "key.cookies = []",
     "cors.origins = '*'",
     "esi = 'always'",
+    "first_byte_timeout = '5s'",
+    "request.body_bytes = '1KiB'",
+    "request.set.X-Real-IP = '{client_ip}'",
+    "response.set.CDN-Cache-Control = 'max-age=60, from={cache_status}'",
     "request.set.Authorization = 'Bearer origin'",
     "response.set.Cache-Control = 'public, s-maxage=60'",
     "response.set.X-Accel-Expires = '60'",
@@ -79,7 +83,8 @@ async fn open_pages(site: &Site) -> Result<BTreeSet<&'static str>, String> {
             open.insert(page);
             continue;
         }
-        if own.status == 200 && (!own.header("cache-control").starts_with("private") || own.headers.contains_key("x-accel-expires")) {
+        let is_targeted = ["x-accel-expires", "cdn-cache-control"].iter().any(|name| own.header(name).contains("60"));
+        if own.status == 200 && (!own.header("cache-control").starts_with("private") || is_targeted) {
             return Err(format!("outer caches may share {page}"));
         }
         for spelling in spellings(page) {

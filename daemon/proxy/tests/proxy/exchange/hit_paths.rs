@@ -37,6 +37,7 @@ fn routes() -> Vec<RouteSpec> {
     let browser_ttl = RouteSpec { browser_ttl: Some(Duration::from_mins(5)), ..RouteSpec::default() };
     let mut headers = RouteSpec::default();
     headers.response_fields.extend([("x-own".to_owned(), "8".to_owned()), ("x-frame-options".to_owned(), "DENY".to_owned())]);
+    headers.response_fields.insert("x-cache".to_owned(), "{cache_status} for {client_ip} at {uri}".to_owned());
     vec![RouteSpec::default(), RouteSpec { compress: Some(false), ..RouteSpec::default() }, browser_ttl, headers]
 }
 

@@ -2,6 +2,7 @@
 
 mod access;
 mod access_rules;
+mod backends;
 mod cached;
 mod collapse;
 mod encodings;
@@ -10,8 +11,10 @@ mod fast_path;
 mod generated_access;
 mod hit_paths;
 mod origin_failures;
+mod placeholders;
 mod ranges;
 mod route_settings;
+mod rule_settings;
 mod sharing;
 mod streaming;
 mod tail;

@@ -6,6 +6,7 @@
 mod api_platform;
 mod drupal;
 mod magento;
+mod mediawiki;
 mod shopware;
 mod symfony;
 mod typo3;
