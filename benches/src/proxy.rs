@@ -11,7 +11,7 @@
 //! rounds, and the difference is the latency that a proxy adds.
 //!
 //! Further cases cover what throughput does not show: a thundering herd on one new URL, many small objects in little memory, and large
-//! files streaming past a hot set. The modules `sites`, `slow_clients`, `access` and `handshakes` describe the other cases.
+//! files streaming past a hot set. The modules `mixed`, `sites`, `slow_clients`, `access` and `handshakes` describe the other cases.
 //!
 //! Each ratio is the median of the per-round ratios, because machine speed varies over time. The load generator, origin and proxy share the
 //! CPUs.
@@ -20,6 +20,7 @@ mod access;
 mod cases;
 mod crowd;
 mod handshakes;
+mod mixed;
 mod origin;
 mod passing;
 mod proxies;
@@ -108,6 +109,7 @@ pub fn run(setup: &Setup, args: &ProxyArgs) -> Result<(), Failure> {
         let tables = match case {
             ProxyCase::Crowd => vec![crowd::measure(setup, scratch.path(), args.crowd)?],
             ProxyCase::Small => vec![small::measure(setup, scratch.path(), args.small)?],
+            ProxyCase::Mixed => vec![mixed::measure(setup, scratch.path(), args.rounds)?],
             ProxyCase::Sites => sites::measure(setup, args).into(),
             ProxyCase::SlowClients => vec![slow_clients::measure(setup, args)?],
             ProxyCase::Access => vec![access::measure(setup, scratch.path(), args)?],

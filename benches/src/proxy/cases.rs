@@ -49,6 +49,8 @@ pub enum ProxyCase {
     Small,
     /// Large files that stream past a hot set of small responses.
     Passing,
+    /// The hit ratio of a full cache with responses of mixed sizes.
+    Mixed,
     /// CPU per request with a browser's headers: presets, a trusted proxy, Vary, a rate limit, many rules, many sites.
     Sites,
     /// Resident memory with many slow downloads, over HTTP/1.1, HTTP/2 and HTTP/3.
@@ -93,6 +95,7 @@ impl ProxyCase {
             Self::Crowd => "crowd",
             Self::Small => "small objects",
             Self::Passing => "large files pass",
+            Self::Mixed => "mixed sizes",
             Self::Sites => "sites",
             Self::SlowClients => "slow clients",
             Self::Access => "access",
@@ -102,7 +105,10 @@ impl ProxyCase {
 
     /// Whether this is a throughput case, which measures all proxies in alternating rounds.
     pub(super) const fn is_rate(self) -> bool {
-        !matches!(self, Self::Crowd | Self::Small | Self::Passing | Self::Sites | Self::SlowClients | Self::Access | Self::Handshakes)
+        !matches!(
+            self,
+            Self::Crowd | Self::Small | Self::Passing | Self::Mixed | Self::Sites | Self::SlowClients | Self::Access | Self::Handshakes
+        )
     }
 
     const fn path(self) -> &'static str {

@@ -16,8 +16,9 @@ use crate::setup::Setup;
 use crate::single::{DaemonSpec, free_tcp};
 
 const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
-/// `-j none` keeps Varnish from switching users, so its directory can have any owner.
-const VARNISH: [&str; 11] = ["-F", "-j", "none", "-s", "malloc,1G", "-l", "16m", "-T", "none", "-p", "feature=+http2"];
+/// `-j none` keeps Varnish from switching users, so its directory can have any owner. With the default `nuke_limit`, a full cache
+/// cuts off a response for which it has to evict over 50 objects.
+const VARNISH: [&str; 11] = ["-F", "-j", "none", "-l", "16m", "-T", "none", "-p", "feature=+http2", "-p", "nuke_limit=100000"];
 
 /// A running proxy.
 #[derive(Debug)]
@@ -45,7 +46,7 @@ impl Proxies {
         let origin = Origin::start(dir)?;
         let to = origin.at.address;
         let mut proxies = Self { ready: vec![start_isochrone(setup, dir, to, 1024)?, nginx(dir, to)?], origin, absent: Vec::new() };
-        match varnish(dir, to) {
+        match varnish(dir, to, 1024) {
             Ok(varnish) => proxies.ready.push(varnish),
             Err(failure) => proxies.absent.push(format!("Varnish: {failure}")),
         }
@@ -146,13 +147,14 @@ fn servers([plain, http2, tls]: [SocketAddr; 3]) -> String {
     )
 }
 
-fn varnish(dir: &Path, to: SocketAddr) -> Result<Proxy, Failure> {
+pub(super) fn varnish(dir: &Path, to: SocketAddr, memory_mib: u64) -> Result<Proxy, Failure> {
     ensure("varnish", || version("varnishd", "-V"))?;
     let address = free_tcp()?;
     let file = dir.join("varnish.vcl");
     fs::write(&file, format!("vcl 4.1;\nbackend origin {{ .host = \"{}\"; .port = \"{}\"; }}\n", to.ip(), to.port()))?;
     let mut command = program("varnishd");
-    command.args(VARNISH).arg("-n").arg(dir.join("varnish")).arg("-f").arg(&file).args(["-a", &address.to_string()]);
+    command.args(VARNISH).arg(format!("-smalloc,{memory_mib}M"));
+    command.arg("-n").arg(dir.join(format!("varnish-{}", address.port()))).arg("-f").arg(&file).args(["-a", &address.to_string()]);
     let process = started(&mut command, &dir.join("varnish.log"), address)?;
     let plain = Endpoint { pid: process.pid(), address };
     Ok(Proxy { server: Server::Varnish, plain, tls: None, http2: Some(plain), _process: process })
