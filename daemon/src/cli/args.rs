@@ -55,6 +55,8 @@ pub(crate) enum OutputFormat {
 
 /// The name of the hidden subcommand that `lock` starts as its watchdog.
 pub(crate) const WATCHDOG: &str = "lock-watchdog";
+/// The name of the hidden subcommand through which `lock` starts its command.
+pub(crate) const LAUNCHER: &str = "lock-launcher";
 
 /// The commands.
 #[derive(Debug, Subcommand)]
@@ -152,6 +154,15 @@ pub(crate) enum CliCommand {
     /// Terminate a process group when stdin closes. `lock` starts this for its command.
     #[command(name = WATCHDOG, hide = true)]
     Watchdog,
+    /// Run a command once `lock` has armed its watchdog.
+    #[command(name = LAUNCHER, hide = true)]
+    Launcher {
+        /// The socket on which `lock` says so.
+        gate: String,
+        /// The command and its arguments.
+        #[arg(last = true)]
+        command: Vec<std::ffi::OsString>,
+    },
     /// Stream the changes in a namespace. Reconnects automatically.
     Watch(WatchArgs),
     /// Mirror keys to files, and run a command when they change.

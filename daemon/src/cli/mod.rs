@@ -80,6 +80,9 @@ pub fn main() -> ExitCode {
 fn run(command: CliCommand, format: OutputFormat) -> Result<ExitCode, CommandFailure> {
     let done = match command {
         CliCommand::Lock(args) => return wait(lock::lock(&args, format)),
+        CliCommand::Launcher { gate, command } => {
+            lock::launcher_main(&gate, &command).map_err(|error| CommandFailure::failed("the command was not started", error.to_string()))
+        }
         CliCommand::Watchdog => {
             lock::watchdog_main();
             Ok(())

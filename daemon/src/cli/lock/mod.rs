@@ -10,6 +10,7 @@
 
 mod args;
 mod clock;
+mod launcher;
 mod lease;
 mod process;
 mod watchdog;
@@ -25,6 +26,7 @@ use rustix::system::uname;
 use serde_json::Value;
 
 pub(crate) use self::args::LockArgs;
+pub(crate) use self::launcher::launcher_main;
 use self::lease::{HeldLease, LockDaemons, acquire, fence};
 use self::process::{IncomingSignals, RunningCommand, exit_code};
 pub(crate) use self::watchdog::watchdog_main;
@@ -94,7 +96,7 @@ async fn run(args: &LockArgs, format: OutputFormat, mut lease: HeldLease, mut si
         ("ISOCHRONE_LOCK_TOKEN", lease.token().to_string()),
         ("ISOCHRONE_LOCK_LEASE", lease.text().to_owned()),
     ];
-    let mut running = match RunningCommand::start(&args.command, &environment) {
+    let mut running = match RunningCommand::start(&args.command, &environment).await {
         Ok(running) => running,
         Err(error) => {
             release_or_warn(lease, format).await;

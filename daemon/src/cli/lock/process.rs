@@ -13,11 +13,12 @@ use rustix::process::{
     Pid, Signal, getpgrp, getpid, kill_current_process_group, kill_process, kill_process_group, test_kill_process_group,
 };
 use rustix::termios::tcgetpgrp;
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
 use super::super::output::tell;
+use super::launcher::LaunchGate;
 use super::watchdog::LockWatchdog;
 
 /// The signals that are forwarded. None of them terminates `isochrone lock` itself while the command runs.
@@ -73,18 +74,21 @@ pub(super) struct RunningCommand {
 
 impl RunningCommand {
     /// Starts a command with additional environment variables.
-    pub(super) fn start(command: &[OsString], environment: &[(&str, String)]) -> io::Result<Self> {
+    pub(super) async fn start(command: &[OsString], environment: &[(&str, String)]) -> io::Result<Self> {
         let is_job = has_terminal();
-        let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
-        let mut command = Command::new(program);
-        command.args(arguments).envs(environment.iter().map(|(name, value)| (name, value))).kill_on_drop(true);
+        let (gate, mut command) = LaunchGate::new(command)?;
+        command.envs(environment.iter().map(|(name, value)| (name, value))).kill_on_drop(true);
         if !is_job {
             command.process_group(0);
         }
         let mut watchdog = LockWatchdog::start()?;
-        let child = command.spawn()?;
+        let mut child = command.spawn()?;
         let pid = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())).ok_or(io::ErrorKind::NotFound)?;
         watchdog.watch(if is_job { getpgrp() } else { pid })?;
+        if let Err(error) = gate.open(&mut child).await {
+            watchdog.disarm();
+            return Err(error);
+        }
         Ok(Self { child, pid, group: if is_job { ProcessGroup::Job } else { ProcessGroup::Own(pid) }, watchdog: Some(watchdog) })
     }
 

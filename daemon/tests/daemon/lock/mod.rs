@@ -172,6 +172,15 @@ fn killing_the_holder_stops_everything_that_runs_under_the_lock() {
 }
 
 #[test]
+fn a_command_does_not_outlive_a_holder_that_is_killed_as_it_starts() {
+    for _ in 0..5 {
+        let cluster = Cluster::of(1);
+        let output = lock(&cluster, &[], "kill -9 $PPID; sleep 5; echo survived").output().expect("it ran");
+        assert_eq!((output.status.code(), &output.stdout[..]), (None, &b""[..]));
+    }
+}
+
+#[test]
 fn background_processes_survive_a_normal_exit_of_the_command() {
     let (cluster, dir) = (Cluster::of(1), tempfile::tempdir().expect("a directory"));
     let file = dir.path().join("started");
