@@ -151,7 +151,7 @@ pub(crate) const STRONG: &[KeySpec] = &[
         "The maximum number of keys transferred concurrently, across all slots, while slots move to other replicas (rule Q14).",
     )
     .default("256"),
-    KeySpec::new("strong.move_slots", count(1, 4096), "The maximum number of slots that move concurrently.").default("1024"),
+    KeySpec::new("strong.move_slots", count(1, 4096), "The maximum number of slots with keys that move concurrently.").default("1024"),
 ];
 
 pub(crate) const LOCKS: &[KeySpec] = &[

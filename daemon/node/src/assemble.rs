@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use crate::backup::BackupService;
 use crate::backup::BackupState;
 use crate::cluster::clock::SteadyClock;
+use crate::cluster::home_state::HomeState;
 use crate::cluster::identity::StoredIdentity;
 use crate::cluster::local::LocalNode;
 use crate::cluster::sessions::SessionTokens;
@@ -41,6 +42,7 @@ use crate::eventual::receiver::ReplicationReceiver;
 use crate::eventual::repair::AntiEntropy;
 use crate::eventual::repair::RepairState;
 use crate::eventual::retries::RetriedWrites;
+use crate::eventual::revalidation::{CacheProgress, Revalidation};
 use crate::eventual::slot_fetcher::FetchedSlots;
 use crate::eventual::slot_fetcher::SlotFetcher;
 use crate::eventual::write::WritePath;
@@ -94,24 +96,11 @@ pub(crate) fn assemble(
     shared: StartedParts,
     cluster: isochrone_ident::ClusterName,
     stored: &StoredIdentity,
+    progress: CacheProgress,
     origins: Option<Arc<dyn OriginHook>>,
 ) -> Arc<NodeComponents> {
-    let StartedParts {
-        me,
-        traffic,
-        mesh,
-        council,
-        store,
-        strong,
-        actors,
-        options,
-        environment,
-        clock,
-        formats,
-        flushes,
-        departure,
-        rollbacks,
-    } = shared;
+    let StartedParts { me, traffic, mesh, council, store, strong, options, environment, .. } = shared;
+    let StartedParts { actors, clock, formats, flushes, departure, rollbacks, .. } = shared;
     let state = council.state();
     let view = ClusterView::of(&state, parse_file(&state.file, &isochrone_config::ClusterSpec::default()), me.node);
     store.trim_log(stored.trimmed);
@@ -125,11 +114,12 @@ pub(crate) fn assemble(
         stamps: WriteStamps::new(me.node, stored.incarnation, stored.last, options.clock), stop: watch::Sender::new(false),
         leaving: AtomicU64::new(departure.expects_removal().into()), is_removed: AtomicBool::new(false), cluster, me, options,
         is_out_of_cluster: Arc::clone(&rollbacks.is_out_of_cluster), environment,
+        allows_cache_rules: Arc::clone(&formats.allows_cache_rules), home: HomeState::new(),
         runtime: tokio::runtime::Handle::current(), mesh, council, clock, traffic, flushes);
     // An earlier run cannot have promised a watermark beyond its last timestamp.
     let watermarks = part!(MemberWatermarks uses local; owns horizon: Mutex::new(Horizon::default()), heard_from_all: AtomicU64::new(0),
         stable_through: AtomicU64::new(0), settled: AtomicU64::new(0), promised: AtomicU64::new(stored.last.0), delivered: AtomicU64::new(stored.promised.0),
-        heard: watch::Sender::new(()), requested: Mutex::default());
+        verified_through: AtomicU64::new(progress.verified_through().0), heard: watch::Sender::new(()), requested: Mutex::default());
     let sessions = part!(SessionTokens uses local, watermarks);
     let operations = part!(OperationLog uses local, watermarks, store; owns delivery: Mutex::new(delivery),
         head: watch::Sender::new(head), acknowledged: watch::Sender::new(()), refusals_of_peers: Mutex::new(BTreeMap::new()),
@@ -139,9 +129,11 @@ pub(crate) fn assemble(
     let reads = part!(ReadPath uses local, watermarks, sessions, operations, states, store; owns copies);
     let writes = part!(WritePath uses local, watermarks, sessions, operations, states, reads, store; owns
         retries: RetriedWrites::new(local.options.recent_writes_bytes), actors);
-    let anti_entropy = part!(AntiEntropy uses local, watermarks, operations, states, reads, store; owns repair: RepairState::new());
-    let receiver =
-        part!(ReplicationReceiver uses local, watermarks, states, writes, anti_entropy, store; owns streams: IncomingStreams::new());
+    let revalidation = part!(Revalidation uses local, watermarks, operations, states, store; owns
+        progress: Mutex::new(progress), scheduled: tokio::sync::Notify::new(), started: now.max(stored.last.next()));
+    let anti_entropy =
+        part!(AntiEntropy uses local, watermarks, operations, states, reads, revalidation, store; owns repair: RepairState::new());
+    let receiver = part!(ReplicationReceiver uses local, watermarks, states, writes, anti_entropy; owns streams: IncomingStreams::new());
     let slot_fetcher =
         part!(SlotFetcher uses local, watermarks, states, anti_entropy, store; owns filled: Mutex::new(FetchedSlots::default()));
     let strong_path = part!(StrongPath uses local, sessions; owns journal: WriteJournal::new(local.options.watch.recent_bytes), strong);
@@ -152,13 +144,13 @@ pub(crate) fn assemble(
     let eraser = part!(NamespaceEraser uses local, reads, strong_path, watching, store; owns drains: Mutex::default());
     let backup = part!(BackupService uses local, watermarks, operations, writes, strong_path, store; owns
         backups: BackupState::default());
-    let redis = part!(RedisPath uses local, watermarks, operations, reads, writes, strong_path, formats, store;
-        owns state: RedisState::new(local.environment.seed ^ stored.incarnation.0.rotate_left(40), &store));
+    let redis = part!(RedisPath uses local, watermarks, operations, reads, writes, strong_path, revalidation, formats, store;
+        owns state: RedisState::new(local.environment.seed ^ stored.incarnation.0.rotate_left(40), &store, Arc::clone(&state.placement)));
     let activation = part!(FileActivation uses local; owns origins, active: watch::Sender::new(None));
     let membership = part!(ClusterMembership uses local, watermarks, operations, strong_path, watching, activation, eraser, store; owns
         formats, departure, rollbacks);
     let operator = part!(AdminService uses local, watermarks, operations, strong_path, activation, eraser, store; owns
-        survey: SurveyState::default(), validating: Arc::default());
+        is_new: AtomicBool::new(!local.is_member()), survey: SurveyState::default(), validating: Arc::default());
     part!(NodeComponents uses local, sessions, operations, states, reads, writes, anti_entropy, receiver, slot_fetcher, strong_path,
         saga_driver, strong_upkeep, watching, redis, upkeep, backup, membership, operator, watermark_exchange, store; owns
         certificate_handler: std::sync::OnceLock::new())

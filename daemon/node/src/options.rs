@@ -295,6 +295,32 @@ pub enum Mutation {
     KeepFlushLocal,
     /// R6: writes a strong key without checking that it is unchanged since it was read.
     CommitWithoutCondition,
+    /// C1: sends the changes of a large object without naming their base.
+    ChangesWithoutBase,
+    /// C1: stores a state that a lost write may have overwritten.
+    IgnoreLosses,
+    /// C1: a daemon that is no replica serves its own writes after the replica has evicted them.
+    ServeLostWrites,
+    /// C2: sends nothing for a logged write that was evicted.
+    SkipLostWrites,
+    /// C2: a removal from an evicted key has no effect in other regions.
+    NoDisowning,
+    /// C2: a cache compares nothing after a lapse or a crash.
+    NoRevalidation,
+    /// C3: a daemon is a home whenever it is reachable.
+    NoHandOver,
+    /// C3: a slot's new home serves as soon as the placement says so.
+    MoveWithoutHandOver,
+    /// C4: an edit does not record the deadline that it saw.
+    ForgetDeadline,
+    /// C5: `DEL` of a set removes members that its region has not received.
+    DeleteUnseen,
+    /// C6: a batch does not lock its keys at other homes.
+    NoHomeLocks,
+    /// C7: an expired value stays whole until it is settled.
+    KeepExpired,
+    /// C7: a full replica rejects whole batches.
+    RejectWhenFull,
 }
 
 impl NodeOptions {

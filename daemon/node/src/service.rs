@@ -103,11 +103,13 @@ impl Service for PeerRouter {
                     return crate::backup::serve_peer(&components.backup, &body).await.map_err(|error| Refused(error.to_string()));
                 }
                 wire::ACTIVATION => components.membership.activation.serve(&body).await,
+                wire::CLOCK => Ok(wire::encode(&components.local.clock.system_time())),
                 wire::FILE_LEVEL => Ok(crate::operator::file_level::serve()),
                 wire::PROGRESS => components.membership.rollbacks.serve(from, &body),
                 wire::WATERMARKS => components.watermark_exchange.serve(from, &body),
                 wire::ERASURE => components.operator.eraser.serve(&body).await,
-                wire::REDIS => Box::pin(components.redis.serve(&body, deadline)).await,
+                wire::REDIS => Box::pin(components.redis.serve(from, &body, deadline)).await,
+                wire::REVALIDATE => Box::pin(components.anti_entropy.revalidation.serve(from, &body)).await,
                 wire::JOURNAL => components.strong_path.journal.serve(&body),
                 other => Err(ExchangeError::NoService(other)),
             };

@@ -30,6 +30,7 @@ use crate::components::NodeComponents;
 use crate::eventual::actors::OwnActors;
 use crate::eventual::copies::{self};
 use crate::eventual::repair::{self};
+use crate::eventual::revalidation::CacheProgress;
 use crate::eventual::slot_fetcher;
 use crate::membership::admission::PeerAdmission;
 use crate::membership::bootstrap;
@@ -131,6 +132,7 @@ impl Node {
         let formats = FormatGate::load(&parts.store, &parts.environment.wall, &parts.options)?;
         let stored = identity::load(&parts.store, parts.identity.node, parts.environment.seed).await?;
         let actors = OwnActors::load(&parts.store, parts.identity.node, parts.environment.seed, stored.incarnation, &parts.options).await?;
+        let progress = CacheProgress::load(&parts.store, parts.identity.node, stored.last).await?;
         let flushes = crate::cluster::flushes::NamespaceFlushes::load(&parts.store)?;
         let acceptor = isochrone_quorum::Member { node: parts.identity.node, store: stored.store };
         let strong = (parts.strong)(acceptor)?;
@@ -185,12 +187,13 @@ impl Node {
             departure,
             rollbacks,
         };
-        let components = assemble(shared, parts.identity.cluster, &stored, origins);
+        let components = assemble(shared, parts.identity.cluster, &stored, progress, origins);
         let hooks = Arc::new(parts.hooks);
         join::adopt(&components.membership, &admission, &hooks).await;
         restore_cursors(&components, stored.trimmed);
         observe_commits(&components);
         watching::observe(&components.watching);
+        components.redis.begin_return();
         router.set_node(&components);
         spawn_tasks(&components, &admission, &hooks);
         // A restarted daemon must not open its listeners before it knows its sites.
@@ -198,8 +201,9 @@ impl Node {
         Ok(Self { components, hooks, started: Instant::now() })
     }
 
-    /// Stops the node. It stops accepting writes, notifies its peers, and ensures that all acknowledged writes are on disk.
+    /// Stops the node. It hands its keys over to other replicas, stops accepting writes, notifies its peers, and ensures that all acknowledged writes are on disk.
     pub async fn stop(&self) {
+        self.components.redis.hand_over().await;
         self.components.local.stop.send_replace(true);
         self.components.local.council.shutdown().await;
         self.components.local.mesh.leave().await;
@@ -320,6 +324,11 @@ fn spawn_tasks(components: &Arc<NodeComponents>, admission: &Arc<PeerAdmission>,
     components.local.spawn(Arc::clone(&components.watermark_exchange).run());
     components.local.spawn(crate::eventual::idle_streams::dispatch(Arc::clone(&components.operations)));
     components.local.spawn(crate::redis::spread_flushes(Arc::clone(&components.redis)));
+    components.local.spawn(Arc::clone(&components.redis).take_over_when_needed());
+    components.local.spawn(Arc::clone(&components.redis).recall_homes());
+    components.local.spawn(Arc::clone(&components.redis).follow_moved_homes());
+    components.local.spawn(Arc::clone(&components.redis).expire_home_locks());
+    components.local.spawn(Arc::clone(&components.anti_entropy.revalidation).run());
     components.local.spawn(upkeep::sweep(Arc::clone(&components.upkeep)));
     components.local.spawn(Arc::clone(&components.operator.eraser).run());
     components.local.spawn(copies::follow_all(Arc::clone(&components.reads)));

@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isochrone_ident::{Hlc, Kind, SLOTS, Slot, WallMicros, lock};
+use isochrone_replica::internal::stub_through;
 use isochrone_replica::{Entry, Frontier, ReportedWatermarks, Sequence, SettledTime, State, Upkeep};
 use isochrone_store::Store;
+use isochrone_store::internal::ReplicaStore;
 use isochrone_store::{Durability, Placed, Write, WriteSet};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -79,7 +81,9 @@ async fn promise(context: &StoreUpkeep, frontier: &mut Frontier, head: Sequence)
     let delivered = if context.local.options.has_planted_bug(Mutation::LapseIsDelivery) { trimmed } else { delivered };
     let (trimmed, delivered) =
         if context.local.options.has_planted_bug(Mutation::TrimUndelivered) { (head, head) } else { (trimmed, delivered) };
-    let stable_through = frontier.passed(delivered);
+    let revalidation = &context.anti_entropy.revalidation;
+    let cache_progress = revalidation.checkpoint();
+    let stable_through = if revalidation.is_pending() { Hlc::ZERO } else { frontier.passed(delivered) };
     let promised = lock(&context.watermarks.horizon).heard(context.local.id()).stable_through;
     let stable_through = context.reads.copies.promise_max().map_or(stable_through, |max| stable_through.min(max)).max(promised);
     // Read under one lock, because a position acknowledged before an epoch change says nothing about what the peer needs after it.
@@ -91,6 +95,7 @@ async fn promise(context: &StoreUpkeep, frontier: &mut Frontier, head: Sequence)
     let mut facts = vec![(TRIMMED, Some(wire::encode(&trimmed))), (PROMISED, Some(wire::encode(&highest)))];
     facts.extend(cursors.into_iter().map(|(peer, sequence)| (cursor(peer), Some(wire::encode(&(phase, sequence))))));
     facts.extend(context.anti_entropy.record_lapses());
+    facts.extend(cache_progress);
     let set = WriteSet { facts, durability: Durability::AtOnce, ..WriteSet::default() };
     if let Err(error) = context.store.commit(set).await {
         tracing::warn!(%error, "cannot persist the stable time; tombstones will be kept longer");
@@ -158,6 +163,7 @@ async fn sweep_slot(context: &StoreUpkeep, slot: Slot) -> Result<(), ExchangeErr
             metrics::counter!("isochrone_node_forgotten_total").increment(to_drop.len() as u64);
             context.store.forget(to_drop).await?;
         }
+        shrink_expired(context, slot, &page.entries).await?;
         let bytes: usize = page.entries.iter().map(|e| e.record.bytes() + e.key.as_bytes().len()).sum();
         tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / SWEEP_BYTES_PER_SECOND)).await;
         match page.next {
@@ -189,8 +195,27 @@ fn to_drop(context: &StoreUpkeep, slot: Slot, entries: &[Entry], now: WallMicros
         };
         gone && (is_final || context.local.options.has_planted_bug(Mutation::ForgetUnstable))
     };
-    let forget = |e: &Entry| (slot, e.ns.clone(), e.kind, e.key.clone(), e.record.version);
+    let forget = |e: &Entry| {
+        if let Some(through) = stub_through(&e.record) {
+            context.store.record_loss(slot, through);
+        }
+        (slot, e.ns.clone(), e.kind, e.key.clone(), e.record.version)
+    };
     entries.iter().filter(should_drop).map(forget).collect()
+}
+
+/// Frees the contents of the expired values that must stay because a member is away (C7).
+async fn shrink_expired(context: &StoreUpkeep, slot: Slot, entries: &[Entry]) -> Result<(), ExchangeError> {
+    let shrunk = |entry: &Entry| {
+        let record = context.writes.states.remainder_of(entry)?;
+        Some((Placed::merging(slot, Entry { record, ..entry.clone() }, false), entry.record.clone()))
+    };
+    let records: Vec<_> =
+        entries.iter().filter(|entry| entry.record.version.hlc > context.watermarks.settled()).filter_map(shrunk).collect();
+    if !records.is_empty() {
+        context.store.replace(records).await?;
+    }
+    Ok(())
 }
 
 /// Prunes obsolete data from typed states. If that changes this node's own part, the change is replicated like any write.

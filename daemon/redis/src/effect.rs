@@ -72,6 +72,9 @@ pub enum Effect {
     },
     /// Removes a field or a member.
     Remove(Bytes),
+    /// Changes nothing here. The command was meant for contents that the keyspace [may have lost](crate::Keyspace::may_have_lost), so
+    /// other replicas must drop them.
+    Disown,
 }
 
 /// The state that an effect replaced. Elements are restored one by one, so a write never copies its collection.
@@ -101,6 +104,7 @@ impl Effect {
     pub(crate) fn apply(&self, slot: &mut Option<Entry>) -> Undo {
         match self {
             Self::Replace(entry) => Undo::Entry(slot.replace(entry.clone())),
+            Self::Disown => Undo::Expiry(slot.as_ref().and_then(|entry| entry.expires_at_ms)),
             Self::Delete | Self::Expired => Undo::Entry(slot.take()),
             Self::SetExpiry(at_ms) => Undo::Expiry(slot.as_mut().and_then(|entry| std::mem::replace(&mut entry.expires_at_ms, *at_ms))),
             Self::Increment { result, .. } => {
@@ -141,7 +145,7 @@ impl Effect {
     pub(crate) fn payload_bytes(&self) -> usize {
         match self {
             Self::Replace(entry) => entry.value.payload_bytes(),
-            Self::Delete | Self::Expired | Self::SetExpiry(_) => 0,
+            Self::Delete | Self::Expired | Self::Disown | Self::SetExpiry(_) => 0,
             Self::Increment { result, .. } => result.len(),
             Self::SetField { field, value } | Self::IncrementField { field, result: value, .. } => field.len() + value.len(),
             Self::AddMember(name)
@@ -153,7 +157,7 @@ impl Effect {
 
     /// Whether the effect can make a value larger. The others are allowed on a value that is over a limit.
     pub(crate) fn can_grow(&self) -> bool {
-        !matches!(self, Self::Delete | Self::Expired | Self::SetExpiry(_) | Self::Remove(_))
+        !matches!(self, Self::Delete | Self::Expired | Self::Disown | Self::SetExpiry(_) | Self::Remove(_))
     }
 }
 

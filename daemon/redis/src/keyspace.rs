@@ -25,6 +25,11 @@ pub trait Keyspace {
     /// The entry of `key`, expired or not. Once this has succeeded for a key, it must succeed until the batch ends.
     fn entry(&mut self, key: &[u8]) -> Result<&mut Option<Entry>, NotLoaded>;
 
+    /// Whether other replicas may have contents of a loaded key that this keyspace has evicted.
+    fn may_have_lost(&self, _key: &[u8]) -> bool {
+        false
+    }
+
     /// Up to `count` keys that start with `prefix`, from `cursor` on. A listing starts at cursor 0.
     fn scan(&mut self, prefix: &[u8], cursor: u64, count: usize, now_ms: i64) -> Result<ScanPage, NotLoaded>;
 

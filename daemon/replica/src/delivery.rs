@@ -155,6 +155,15 @@ impl Delivery {
         progress.lapse.is_some()
     }
 
+    /// Reports that `peer` had no space for some operations up to `through`. It lapses, but its stream continues (C7). Call this before
+    /// [`acknowledge`](Delivery::acknowledge).
+    pub fn skip(&mut self, peer: NodeId, through: Sequence) {
+        if let Some(progress) = self.peers.get_mut(&peer) {
+            let through = progress.lapse.map_or(through, |lapse| lapse.through.max(through));
+            progress.lapse = Some(Lapse { from: progress.has(), through });
+        }
+    }
+
     /// Reports that anti-entropy has durably delivered everything up to and including `through`. That means a full comparison has finished
     /// that started when the peer's lapse ended at `through`.
     ///

@@ -28,6 +28,8 @@ pub struct SettledTime {
 impl SettledTime {
     /// Returns the settled time. No member has issued a timestamp above `issued_max`.
     pub fn advance(&mut self, stable: Hlc, issued_max: Hlc) -> Hlc {
+        // The earlier bound may come from a clock that was far ahead at startup.
+        self.next.1 = self.next.1.min(issued_max);
         if stable >= self.next.1 {
             (self.settled, self.next) = (self.next.0, (stable, issued_max));
         }
@@ -130,6 +132,14 @@ mod tests {
     use isochrone_ident::Incarnation;
 
     use super::*;
+
+    #[test]
+    fn r2_a_clock_that_was_once_ahead_does_not_hold_back_the_settled_time() {
+        let mut settled = SettledTime::default();
+        settled.advance(Hlc(0), Hlc(3_600_000));
+        let last = (1..=10).map(|second| settled.advance(Hlc(second * 1000), Hlc(second * 1000 + 1500))).max();
+        assert_eq!(last, Some(Hlc(7000)));
+    }
 
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);

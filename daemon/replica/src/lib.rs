@@ -70,3 +70,14 @@ pub use typed::{
     View,
 };
 pub use watch::{BadCursor, ChangePage, ChangePosition, ChangeRecord, Coverage, Cursor, Missed, Recent, Since, UnreplicatedWrites};
+
+/// Plumbing for the store and the node. It is unsupported, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::object::changes::ObjectChanges;
+    pub use crate::object::deletion::{Received, delete, is_removal};
+    pub use crate::object::edit::edit;
+    pub use crate::object::loss::{
+        Loss, disown, disownable_through, oldest_write, stub, stub_of, stub_through, without_contents, without_lives_through,
+    };
+}

@@ -176,6 +176,9 @@ impl Record {
         let (Some(ours), Some(theirs)) = (RedisObject::of_record(&newer), RedisObject::of_record(&older)) else {
             return Err(Conflict(newer.version));
         };
+        if theirs.fills(&ours) {
+            return Ok(older.clone());
+        }
         let mut object = ours.into_owned();
         object.join(&theirs);
         Ok(Self::of_object(object).caused_by(joined_causes(newer.causes, older.causes.clone())))

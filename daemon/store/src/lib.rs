@@ -86,6 +86,8 @@ mod codec;
 mod disk;
 mod errors;
 mod eventual;
+#[doc(hidden)]
+pub mod internal;
 mod log;
 mod options;
 mod sim_disk;

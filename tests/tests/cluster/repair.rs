@@ -117,5 +117,5 @@ fn e6_a_manual_repair_compares_all_slots_and_reports_progress() {
     let unknown = second.admin("POST", "/v1/admin/repair", br#"{"namespace": "nothing"}"#);
     assert_eq!(unknown.map(|(status, _)| status), Some(404));
     let evictable = second.admin("POST", "/v1/admin/repair", br#"{"namespace": "cache"}"#);
-    assert_eq!(evictable.map(|(status, _)| status), Some(409));
+    assert_eq!(evictable.map(|(status, _)| status), Some(200));
 }

@@ -51,6 +51,10 @@ impl SteadyClock {
         WallMicros(self.origin_micros.load(Ordering::Relaxed).wrapping_add(self.began.elapsed().as_micros() as u64))
     }
 
+    pub(crate) fn system_time(&self) -> WallMicros {
+        (self.system)()
+    }
+
     /// How far the system clock is ahead of this one, in microseconds. Time that passes between the readings is not counted.
     pub(crate) fn jump_micros(&self) -> i64 {
         let (before, system, after) = (self.now(), (self.system)(), self.now());
@@ -63,13 +67,19 @@ pub(crate) async fn run_clock_sync(local: Arc<LocalNode>) {
     let clock = &local.clock;
     let (mut judge, began, mut was_following) = (ClockJudge::new(local.options.clock.ahead_ms_max), Instant::now(), true);
     let mut heard_since: BTreeMap<NodeId, Instant> = BTreeMap::new();
+    let mut probes = super::clock_probes::ClockProbes::default();
     loop {
         let jump = clock.jump_micros();
         let is_in_doubt = !was_following || judge.standing() != ClockStanding::Right || began.elapsed() < STARTUP_COMPARISON;
         let (heard, others) = if local.mesh.is_sparse() { gateway_clocks(&local, is_in_doubt) } else { member_clocks(&local) };
         heard_since = heard.iter().map(|(node, _)| (*node, heard_since.get(node).copied().unwrap_or_else(Instant::now))).collect();
         let is_witness = |node| was_following || heard_since.get(node).is_some_and(|since| since.elapsed() >= REACHABLE_TIME_MIN);
-        let offsets_ms: Vec<i64> = heard.iter().filter(|(node, _)| is_witness(node)).filter_map(|(_, offset_ms)| *offset_ms).collect();
+        // A daemon that accepts no writes yet loses nothing by believing a heartbeat.
+        let is_trusted = judge.standing() == ClockStanding::Right;
+        let confirmed = |&(node, heard_ms): &(NodeId, Option<i64>)| {
+            probes.confirm(&local, node, heard_ms?).or(if is_trusted { None } else { heard_ms })
+        };
+        let offsets_ms: Vec<i64> = heard.iter().filter(|(node, _)| is_witness(node)).filter_map(confirmed).collect();
         let members = if local.is_member() { others + 1 } else { 0 };
         let follows =
             judge.look(ClockSample { elapsed_ms: millis(began.elapsed()), jump_ms: jump / 1000, offsets_ms: &offsets_ms, members });

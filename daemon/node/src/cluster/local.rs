@@ -23,11 +23,12 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 
 use crate::cluster::clock::SteadyClock;
+use crate::cluster::home_state::HomeState;
 use crate::cluster::stamp::WriteStamps;
 use crate::cluster::traffic::RegionTraffic;
 use crate::cluster::view::{ClusterView, parse_file};
 use crate::options::Environment;
-use crate::options::NodeOptions;
+use crate::options::{Mutation, NodeOptions};
 
 /// The shortest interval between the heartbeats of an idle stream in a sparse mesh, whose watermarks advance no faster (E14).
 const SPARSE_HEARTBEAT: Duration = Duration::from_secs(1);
@@ -68,6 +69,9 @@ pub(crate) struct LocalNode {
     /// Set permanently once this daemon knows that it is out of its cluster: it has left, was removed or retired, or its disk was rolled
     /// back.
     pub(crate) is_out_of_cluster: Arc<AtomicBool>,
+    /// Whether the cluster format allows the C rules.
+    pub(crate) allows_cache_rules: Arc<AtomicBool>,
+    pub(crate) home: HomeState,
 }
 
 impl LocalNode {
@@ -79,6 +83,16 @@ impl LocalNode {
     /// This node's id.
     pub(crate) fn id(&self) -> NodeId {
         self.me.node
+    }
+
+    /// Whether every member understands the messages and states of the C rules.
+    pub(crate) fn has_cache_rules(&self) -> bool {
+        self.allows_cache_rules.load(Ordering::Acquire)
+    }
+
+    /// The same, unless a simulation has planted `bug`.
+    pub(crate) fn has_cache_rule(&self, bug: Mutation) -> bool {
+        self.has_cache_rules() && !self.options.has_planted_bug(bug)
     }
 
     /// Whether the council lists this node as a member.

@@ -2,8 +2,10 @@
 
 pub(crate) mod certificate;
 pub(crate) mod clock;
+mod clock_probes;
 pub(crate) mod emulate;
 pub(crate) mod flushes;
+pub(crate) mod home_state;
 pub(crate) mod identity;
 pub(crate) mod key_sample;
 pub(crate) mod local;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use isochrone_command::{Mode, NamespaceView, RedisDatabase};
 use isochrone_config::Mode as NamespaceMode;
 use isochrone_config::{ByteSize, ClusterSpec, NamespaceSpec, Retention};
-use isochrone_council::{ClusterFile, ClusterState, Member};
+use isochrone_council::{ClusterFile, ClusterState, Hints, Member, choose};
 use isochrone_ident::{Epoch, Namespace, NodeId, Slot};
-use isochrone_placement::{Phase, Placement, slot_of};
+use isochrone_placement::{Phase, Placement, Replicas, slot_of, strong_width};
 use isochrone_replica::{ClusterTag, Session};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -33,6 +33,8 @@ pub(crate) struct ClusterView {
     pub(crate) redis_databases: Arc<[Arc<RedisDatabase>]>,
     /// Where every key lives.
     pub(crate) placement: Arc<Placement>,
+    /// What is missing before the cluster survives the loss of as many members as its size allows (C3).
+    pub(crate) missing_redundancy: Option<String>,
     replica_counts: BTreeSet<usize>,
     served_fingerprint: u64,
     members_fingerprint: u64,
@@ -54,6 +56,32 @@ pub(crate) struct KeyReplicas {
 fn served_fingerprint(placement: &Placement, me: NodeId) -> u64 {
     let place = |slot| placement.eventual.read_set(slot).position(|node| node == me).map_or(u8::MAX, |place| place as u8);
     xxh3_64(&Slot::all().map(place).collect::<Vec<u8>>())
+}
+
+/// A cluster of one or two tolerates no failure anyway.
+fn missing_redundancy(state: &ClusterState) -> Option<String> {
+    let members: Vec<&Member> = state.members.values().collect();
+    let drained = state.moved_away();
+    let staying = Vec::from_iter(members.iter().filter(|member| !drained.contains(&member.node)));
+    if staying.len() < 3 {
+        return None;
+    }
+    let Placement { eventual, strong, .. } = &*state.placement;
+    let eventual_replicas = usize::from(state.file.width).min(staying.len());
+    let strong_replicas = usize::from(strong_width(state.file.width, staying.len()));
+    let regions = BTreeSet::from_iter(staying.iter().map(|member| &member.region)).len();
+    // Three replicas in two of three regions do not survive the loss of a region.
+    let lacks = |replicas: Replicas<'_>, wanted: usize| {
+        let spread = BTreeSet::from_iter(replicas.filter_map(|node| Some(&state.members.get(&node)?.region)));
+        replicas.count() < wanted || spread.len() < wanted.min(regions)
+    };
+    let is_short = |slot: &Slot| lacks(eventual.read_set(*slot), eventual_replicas) || lacks(strong.read_set(*slot), strong_replicas);
+    let voters = choose(&members, Hints { current: &state.voters, leader: None, down: &BTreeSet::new() }).len();
+    match Slot::all().filter(is_short).count() {
+        0 if state.voters.len() >= voters => None,
+        0 => Some(format!("the council has only {} of its {voters} voters, so stop no member yet", state.voters.len())),
+        slots => Some(format!("{slots} slots do not have all their replicas in place, so stop no member yet")),
+    }
 }
 
 fn redis_database(spec: isochrone_config::RedisDatabaseSpec) -> Arc<RedisDatabase> {
@@ -79,6 +107,7 @@ impl ClusterView {
         state.members.values().for_each(|member| *region_sizes.entry(&member.region).or_default() += 1);
         Self {
             removals,
+            missing_redundancy: missing_redundancy(state),
             redis_databases: spec.redis_databases().into_iter().map(redis_database).collect(),
             empty_token: Session::default().with_removals(removals).encode(ClusterTag::of(&state.cluster)).into(),
             served_fingerprint: served_fingerprint(&state.placement, me),
@@ -103,6 +132,11 @@ impl ClusterView {
     /// Whether the cluster file lists the namespace as removed.
     pub(crate) fn is_removed(&self, ns: &Namespace) -> bool {
         self.spec.removed_namespaces().contains(ns)
+    }
+
+    /// Whether the namespace exists and is evictable.
+    pub(crate) fn is_evictable(&self, ns: &Namespace) -> bool {
+        self.namespace(ns).is_some_and(|spec| spec.keeping == Retention::Evictable)
     }
 
     /// Whether the namespace exists and is strong.

@@ -34,6 +34,8 @@ pub(crate) struct MemberWatermarks {
     pub(crate) promised: AtomicU64,
     /// The highest promise that this node has made in any run. After a start, `promised` is only an upper bound of it.
     pub(crate) delivered: AtomicU64,
+    /// The cache may lack writes after this time, until it has been revalidated (C2).
+    pub(crate) verified_through: AtomicU64,
     /// Notified whenever a member's watermarks are updated.
     pub(crate) heard: watch::Sender<()>,
     /// When the heartbeats of each member were last requested.
@@ -48,13 +50,18 @@ impl MemberWatermarks {
 
     /// Like `age_ms`, with a wall time that the caller has just read.
     pub(crate) fn age_ms_at(&self, now: WallMicros) -> Option<u64> {
-        let oldest = self.complete_through();
+        let oldest = self.current_through();
         (oldest > Hlc::ZERO).then(|| now.0.saturating_sub(oldest.wall().0).div_ceil(1000))
     }
 
     /// The time up to which this node's store has every write that any member accepted, for the keys that it replicates.
     pub(crate) fn complete_through(&self) -> Hlc {
         Hlc(self.heard_from_all.load(Ordering::Acquire))
+    }
+
+    /// The same, but no later than the time since which the cache may have missed writes (C2).
+    pub(crate) fn current_through(&self) -> Hlc {
+        self.complete_through().min(Hlc(self.verified_through.load(Ordering::Acquire)))
     }
 
     /// Applies `change` to the members' watermarks, and publishes the result.

@@ -12,10 +12,12 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use isochrone_command::{Level, Refusal, Source};
-use isochrone_config::NamespaceSpec;
+use isochrone_config::{NamespaceSpec, Retention};
 use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, Region, Slot};
-use isochrone_replica::{Record, Session};
+use isochrone_replica::internal::oldest_write;
+use isochrone_replica::{Record, Session, supersedes};
+use isochrone_store::internal::ReplicaStore;
 use tokio::time::Instant;
 
 use super::copies::CopiedKey;
@@ -28,6 +30,8 @@ use crate::wire::{self, CopyRequest, ReadRequest, ReadResponse};
 
 /// How long a lagging replica waits to catch up before it queries other replicas, or responds to a peer with what it has.
 const CATCH_UP_WAIT: Duration = Duration::from_millis(50);
+/// A replica that lacks a younger write has probably not received it yet.
+const DELIVERY_MS: u64 = 250;
 
 /// A key to look up, its slot, and the requirements on the result.
 pub(crate) struct KeyLookup<'a> {
@@ -81,6 +85,9 @@ impl ReadPath {
     /// Finds a key's state at level `local`.
     pub(crate) async fn find(&self, view: &ClusterView, wanted: &KeyLookup<'_>) -> Result<FoundState, Refusal> {
         if view.reads_here(wanted.spec, wanted.slot) {
+            if self.local.home.phase().is_starting() {
+                return Box::pin(self.find_after_start(wanted)).await;
+            }
             return self.find_here(view, wanted).await;
         }
         if let Some(copied) = self.fresh_copy(wanted.spec, wanted.ns, wanted.kind, wanted.key.as_bytes(), wanted.session) {
@@ -92,10 +99,55 @@ impl ReadPath {
             match self.query_replicas(view, wanted, true).await {
                 // It was delivered during the request, so the replica may have either not received it yet or already dropped its tombstone.
                 Ok(response) if response.record.is_none() && own.as_ref().is_some_and(|own| self.is_leftover(own)) => {}
+                Ok(response) if self.may_be_lost(wanted, own.as_ref(), &response) => {
+                    return Ok(Box::pin(self.merge_unless_lost(view, wanted, own, response)).await);
+                }
                 Ok(response) => return Ok(self.merge_with_own_write(own, response)),
                 Err(detail) => return self.without_replica(wanted, detail.to_string()),
             }
         }
+    }
+
+    /// Whether a cache's replica lacks the oldest contents of this daemon's own record, although they have had time to arrive.
+    fn may_be_lost(&self, wanted: &KeyLookup<'_>, own: Option<&Record>, response: &ReadResponse) -> bool {
+        let is_overdue = |oldest: Hlc| oldest.wall().plus_millis(DELIVERY_MS) < self.local.now();
+        self.oldest_missing(wanted, own, response).is_some_and(is_overdue)
+    }
+
+    /// In a cache, the time of the oldest contents that `own` would add to a replica's state, if they are older than that state.
+    pub(super) fn oldest_missing(&self, wanted: &KeyLookup<'_>, own: Option<&Record>, response: &ReadResponse) -> Option<Hlc> {
+        if wanted.spec.keeping != Retention::Evictable || !self.local.has_cache_rule(Mutation::ServeLostWrites) {
+            return None;
+        }
+        let oldest = oldest_write(own?)?;
+        let Some(theirs) = &response.record else { return Some(oldest) };
+        let replaces_own = wanted.kind == Kind::Value && supersedes(theirs.version, own?.version);
+        (!replaces_own && oldest_write(theirs).is_none_or(|theirs| oldest < theirs)).then_some(oldest)
+    }
+
+    /// If the replica has evicted what this daemon wrote, it may have evicted later writes too. The own record must then go (C1).
+    async fn merge_unless_lost(
+        &self,
+        view: &ClusterView,
+        wanted: &KeyLookup<'_>,
+        own: Option<Record>,
+        response: ReadResponse,
+    ) -> FoundState {
+        self.states.adopt_replicas_loss(view, wanted.ns, wanted.slot, wanted.deadline).await;
+        let Some(oldest) = own.as_ref().and_then(oldest_write).filter(|oldest| *oldest <= self.store.lost_through(wanted.slot)) else {
+            return self.merge_with_own_write(own, response);
+        };
+        if let Err(reason) = self.states.evict(&[((wanted.ns.clone(), wanted.kind, wanted.key.clone()), oldest)]).await {
+            tracing::debug!(%reason, "cannot evict an outdated record");
+        }
+        self.merge_with_own_write(None, response)
+    }
+
+    /// Waits for a restarted daemon to catch up (C3). It may learn meanwhile that the slot has moved away.
+    async fn find_after_start(&self, wanted: &KeyLookup<'_>) -> Result<FoundState, Refusal> {
+        self.local.home.delay_read(wanted.deadline).await;
+        let view = self.local.view.load_full();
+        if view.reads_here(wanted.spec, wanted.slot) { self.find_here(&view, wanted).await } else { self.find_caught_up(wanted).await }
     }
 
     /// The local record of a key that this node does not replicate, if the replicas may not have it yet.
@@ -301,13 +353,14 @@ impl ReadPath {
     /// Serves a peer's read once this node has every write that the session has seen.
     pub(crate) async fn serve_read(&self, from: NodeId, body: &PeerBytes, deadline: Instant) -> Result<Bytes, ExchangeError> {
         let request: ReadRequest = wire::read(body)?;
+        self.local.home.delay_read(deadline).await;
         self.sessions.catch_up(&request.session, deadline).await.map_err(ExchangeError::Behind)?;
         let slot = ClusterView::slot(&request.ns, request.key.as_bytes());
         if let Some(version) = request.copy.and_then(|copy_request| copy_request.announced) {
             self.await_announced(slot, &request, version, deadline.min(Instant::now() + CATCH_UP_WAIT)).await;
         }
         // The order matters (E10): read the watermark, then the view, then the ticket, then the state.
-        let (watermark, view) = (self.watermarks.complete_through(), self.local.view.load_full());
+        let (watermark, view) = (self.watermarks.current_through(), self.local.view.load_full());
         if !view.replicas(&request.ns, slot).read.contains(&self.local.id()) {
             return Err(ExchangeError::NotReplica);
         }

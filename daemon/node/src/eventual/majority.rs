@@ -175,7 +175,7 @@ impl ReadPath {
         let entries = vec![entry];
         self.states.check_namespaces(&entries)?;
         self.states.observe_times(&entries)?;
-        self.store.commit(self.states.merge_set(entries)).await?;
+        self.states.merge(entries, false).await?;
         Ok(Bytes::new())
     }
 }

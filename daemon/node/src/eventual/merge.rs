@@ -2,25 +2,32 @@
 
 use std::sync::Arc;
 
-use isochrone_config::Retention;
 use isochrone_ident::Hlc;
 use isochrone_ident::Key;
 use isochrone_ident::Kind;
 use isochrone_ident::Namespace;
 use isochrone_ident::Slot;
 use isochrone_ident::Version;
-use isochrone_replica::Entry;
+use isochrone_replica::internal::{oldest_write, without_contents};
+use isochrone_replica::{Entry, Record};
+use isochrone_store::Committed;
 use isochrone_store::Durability;
 use isochrone_store::Placed;
 use isochrone_store::Store;
 use isochrone_store::WriteSet;
+use isochrone_store::internal::ReplicaStore;
 
 use crate::cluster::identity::HLC_HIGH;
 use crate::cluster::local::LocalNode;
 use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
+use crate::options::Mutation;
 use crate::wire;
 use crate::wire::error::ExchangeError;
+
+/// By then a reachable region's extension has arrived, and in a healthy cluster the value is settled.
+const EXPIRED_FOR_MS: u64 = 5_000;
+const PLENTIFUL_USAGE_MAX: f64 = 0.25;
 
 /// Exchanges whole states of keys with other nodes.
 pub(crate) struct StateExchange {
@@ -57,22 +64,48 @@ impl StateExchange {
         unknown.map_or(Ok(()), |entry| Err(ExchangeError::UnknownNamespace(entry.ns.clone())))
     }
 
-    /// Builds the commit that merges other nodes' records.
-    pub(crate) fn merge_set(&self, entries: Vec<Entry>) -> WriteSet {
+    /// Merges other nodes' records into the store. With `log`, it replicates those that change a key.
+    pub(crate) async fn merge(&self, entries: Vec<Entry>, log: bool) -> Result<Committed, ExchangeError> {
+        self.evict(&self.outdated_by(&entries)).await?;
+        Ok(self.store.commit(WriteSet { log, ..self.merge_set(entries) }).await?)
+    }
+
+    fn merge_set(&self, entries: Vec<Entry>) -> WriteSet {
         let view = self.local.view.load();
-        let mut relaxed = true;
-        let entries = entries.into_iter().map(|entry| {
-            let evictable = view.namespace(&entry.ns).is_some_and(|spec| spec.keeping == Retention::Evictable);
-            relaxed &= evictable;
-            Placed::merging(ClusterView::slot(&entry.ns, entry.key.as_bytes()), entry, evictable)
-        });
-        let entries: Vec<Placed> = entries.collect();
+        let placed = |Entry { ns, kind, key, record }| {
+            let slot = ClusterView::slot(&ns, key.as_bytes());
+            let evictable = view.is_evictable(&ns);
+            let record = if evictable && self.local.has_cache_rules() {
+                self.admit(slot, self.cached(slot, &ns, kind, &key).as_ref(), record)?
+            } else {
+                record
+            };
+            Some(Placed::merging(slot, Entry { ns, kind, key, record }, evictable))
+        };
+        self.write_set(entries.into_iter().filter_map(placed).collect())
+    }
+
+    /// The commit for other nodes' writes.
+    pub(super) fn write_set(&self, entries: Vec<Placed>) -> WriteSet {
         WriteSet {
+            durability: if entries.iter().all(|placed| placed.evictable) { Durability::Relaxed } else { Durability::AtOnce },
             entries,
             facts: vec![(HLC_HIGH, Some(wire::encode(&self.local.stamps.last())))],
-            durability: if relaxed { Durability::Relaxed } else { Durability::AtOnce },
             ..WriteSet::default()
         }
+    }
+
+    /// The small record that replaces a durable value which has expired but is not settled (C7). If another region has extended the
+    /// deadline, a collection returns without the elements that this one has added meanwhile. So it stays while space is plentiful.
+    pub(crate) fn remainder_of(&self, Entry { ns, kind, record, .. }: &Entry) -> Option<Record> {
+        let has_expired = *kind == Kind::Value && oldest_write(record).is_some() && !record.is_visible(self.local.now(), EXPIRED_FOR_MS);
+        if !has_expired || !self.local.has_cache_rule(Mutation::KeepExpired) || self.local.view.load().is_evictable(ns) {
+            return None;
+        }
+        if record.as_object().is_some_and(|object| object.collection_kind().is_some()) && self.store.durable_usage() < PLENTIFUL_USAGE_MAX {
+            return None;
+        }
+        Some(without_contents(record.clone())).filter(|remainder| 2 * remainder.bytes() < record.bytes())
     }
 }
 

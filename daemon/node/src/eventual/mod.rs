@@ -1,6 +1,8 @@
 //! Eventual namespaces: writes, replication, reads and repair.
 
 pub(crate) mod actors;
+mod batch_builder;
+mod batch_commit;
 pub(crate) mod cluster_watermarks;
 pub(crate) mod copies;
 pub(crate) mod find;
@@ -8,6 +10,7 @@ pub(crate) mod idle_streams;
 pub(crate) mod list;
 pub(crate) mod list_majority;
 pub(crate) mod log;
+mod losses;
 pub(crate) mod majority;
 pub(crate) mod merge;
 #[cfg(test)]
@@ -17,6 +20,7 @@ pub(crate) mod read;
 pub(crate) mod receiver;
 pub(crate) mod repair;
 pub(crate) mod retries;
+pub(crate) mod revalidation;
 pub(crate) mod sender;
 pub(crate) mod slot_fetcher;
 pub(crate) mod typed;

@@ -6,6 +6,8 @@ use isochrone_pins::MessagePins;
 use isochrone_pins::StreamKind::{Call, Channel};
 
 use super::repair::messages::{CompareRequest, CompareResponse};
+use super::revalidation::CacheProgress;
+use super::revalidation::listing::{RevalidationRequest, VersionPage};
 use super::write::IdempotencyRecord;
 use crate::wire::*;
 
@@ -24,4 +26,9 @@ fn m3_messages_keep_their_bytes() {
         .message::<(ServiceId, Bytes)>("pieces-ask", [])
         .message::<IdempotencyRecord>("kept-answer", [])
         .check("eventual");
+    MessagePins::default()
+        .message::<RevalidationRequest>("request", [])
+        .message::<VersionPage>("version-page", [])
+        .message::<CacheProgress>("progress", [])
+        .check("revalidation");
 }

@@ -21,7 +21,7 @@ use crate::eventual::copies::ReadCopies;
 use crate::eventual::log::OperationLog;
 use crate::eventual::merge::StateExchange;
 
-/// Reads and lists eventual keys. Updates the read copies, but writes to the store only for read repair.
+/// Reads and lists eventual keys. Updates the read copies, but writes to the store only for read repair and to evict an outdated record.
 pub(crate) struct ReadPath {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) watermarks: Arc<MemberWatermarks>,
@@ -65,7 +65,7 @@ impl ReadPath {
         let now = self.local.now();
         let age_ms = self.watermarks.age_ms_at(now);
         let is_fresh = spec.max_staleness.is_none_or(|max| age_ms.is_some_and(|age| age <= max.as_millis()));
-        if !is_fresh || self.sessions.lacks(&session).is_some() {
+        if !is_fresh || self.sessions.lacks(&session).is_some() || !self.local.home.is_serving() {
             return FastRead::Ask;
         }
         match self.store.get(slot, ns, Kind::Value, key) {

@@ -1,33 +1,26 @@
 //! The receiving end of replication. Each peer has one active stream, and a batch is made durable before it is acknowledged (E5).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesOrdered, FuturesUnordered};
-use isochrone_config::Retention;
-use isochrone_gossip::{Channel, ChannelSender, PeerBytes, PeerIdentity, Traffic};
+use isochrone_gossip::{Channel, ChannelSender, PeerBytes, PeerIdentity};
 use isochrone_ident::{Epoch, Hlc, NodeId, lock};
 use isochrone_replica::{ReportedWatermarks, Sequence};
-use isochrone_store::Store;
-use isochrone_store::{Durability, Placed, RequestKey, Write, WriteSet};
 use tokio::sync::{OwnedMutexGuard, watch};
 
-use super::pull::RecordName;
-use crate::cluster::clock::millis;
-use crate::cluster::identity::HLC_HIGH;
+use super::batch_commit::{BatchError, Stored};
 use crate::cluster::local::LocalNode;
 use crate::cluster::local::stopped;
-use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::merge::StateExchange;
 use crate::eventual::repair::AntiEntropy;
 use crate::eventual::write::WritePath;
-use crate::options::Mutation;
 use crate::wire::error::ExchangeError;
 use crate::wire::frames::FrameQueue;
-use crate::wire::{self, AnsweredRequest, ItemBody, ReplicationItem, ReplicationMessage, ReplicationResponse};
+use crate::wire::{self, AnsweredRequest, ReplicationItem, ReplicationMessage, ReplicationResponse};
 
 /// Merges peers' operation logs into the store, and records their heartbeats.
 pub(crate) struct ReplicationReceiver {
@@ -37,7 +30,6 @@ pub(crate) struct ReplicationReceiver {
     pub(crate) writes: Arc<WritePath>,
     pub(crate) anti_entropy: Arc<AntiEntropy>,
     pub(crate) streams: IncomingStreams,
-    pub(crate) store: Store,
 }
 
 #[derive(Default)]
@@ -108,12 +100,18 @@ impl ReplicationReceiver {
         let mut waiting: FuturesOrdered<BoxFuture<'static, FrameDone>> = FuturesOrdered::new();
         let mut pieces = Vec::new();
         let mut catching_up = FuturesUnordered::new();
+        // The heartbeats that were in flight when a batch was skipped do not hold.
+        let mut has_skipped = false;
         let (mut changed, mut stopping) = (self.streams.changed.subscribe(), self.local.stopping());
         while !self.streams.is_superseded(peer.node, &guard) {
             tokio::select! {
                 biased;
                 () = stopped(&mut stopping) => break,
                 Some(done) = waiting.next(), if !waiting.is_empty() => {
+                    has_skipped |= matches!(done, FrameDone::Respond(ReplicationResponse::Skipped { .. }));
+                    if has_skipped && matches!(done, FrameDone::Watermarks(..)) {
+                        continue;
+                    }
                     if !self.finish_frame(&peer, done, &mut answers).await {
                         break;
                     }
@@ -127,6 +125,7 @@ impl ReplicationReceiver {
                         Ok(FrameWork::Ordered(work)) => waiting.push_back(work),
                         // Runs concurrently with incoming writes, because it may take minutes.
                         Ok(FrameWork::CatchUp(through)) => {
+                            has_skipped = false;
                             catching_up.clear();
                             catching_up.push(Arc::clone(&self.anti_entropy).catch_up_after_lapse(peer.node, through));
                         }
@@ -197,7 +196,7 @@ impl ReplicationReceiver {
         self.watermarks.with_horizon(|horizon| horizon.hear(peer, ReportedWatermarks { sent_through, stable_through }));
     }
 
-    /// Commits a batch atomically and durably.
+    /// Commits a batch.
     async fn apply_batch(
         &self,
         peer: &PeerIdentity,
@@ -207,7 +206,11 @@ impl ReplicationReceiver {
     ) -> ReplicationResponse {
         let epoch = self.local.view.load().phase_number();
         match self.try_apply_batch(peer.node, items, answers).await {
-            Ok(()) => ReplicationResponse::Acknowledged { through, epoch },
+            Ok(Stored::All) => ReplicationResponse::Acknowledged { through, epoch },
+            Ok(Stored::Part) => {
+                metrics::counter!("isochrone_node_feed_refused_total", "reason" => "store").increment(1);
+                ReplicationResponse::Skipped { through, epoch }
+            }
             Err((kind, reason)) => {
                 metrics::counter!("isochrone_node_feed_refused_total", "reason" => kind).increment(1);
                 tracing::warn!(peer = %peer.node, region = %peer.region, %reason, "rejected a replication batch; the peer will retry it");
@@ -221,61 +224,15 @@ impl ReplicationReceiver {
         peer: NodeId,
         mut items: Vec<ReplicationItem>,
         answers: Vec<AnsweredRequest>,
-    ) -> Result<(), (&'static str, ExchangeError)> {
+    ) -> Result<Stored, BatchError> {
         self.states.observe_latest(items.iter().map(ReplicationItem::latest).max()).map_err(|reason| ("clock", reason))?;
         if items.is_empty() {
-            return Ok(());
+            return Ok(Stored::All);
         }
         if let Some(item) = items.iter().find(|item| !item.has_credible_causes()) {
             return Err(("causes", ExchangeError::LateCauses(item.key.clone())));
         }
         self.writes.undo_retries(&mut items, &answers).await.map_err(|reason| ("store", reason))?;
-        let names: Vec<RecordName> = items.iter().map(|item| (item.ns.clone(), item.kind, item.key.clone())).collect();
-        let set = self.batch_set(items, answers).map_err(|reason| ("namespace", reason))?;
-        let Err(set) = self.store.commit_in_memory(set, || Box::new(|_| ())) else { return Ok(()) };
-        let committed = self.store.commit(set).await.map_err(|e| ("store", e.into()))?;
-        let gaps: BTreeSet<RecordName> =
-            names.into_iter().zip(&committed.outcomes).filter(|(_, outcome)| outcome.gap).map(|(name, _)| name).collect();
-        if gaps.is_empty() || self.local.options.has_planted_bug(Mutation::IgnoreGaps) {
-            return Ok(());
-        }
-        self.close_gaps(peer, gaps.into_iter().collect()).await.map_err(|reason| ("gap", reason))
-    }
-
-    /// Pulls the full states of keys for which a delta depends on a missing write (E2). The sender's state contains both.
-    async fn close_gaps(&self, peer: NodeId, names: Vec<RecordName>) -> Result<(), ExchangeError> {
-        metrics::counter!("isochrone_node_feed_gaps_total").increment(names.len() as u64);
-        let pulled = self.states.pull(peer, &names, Traffic::Foreground).await?;
-        self.states.check_namespaces(&pulled.entries)?;
-        self.states.observe_times(&pulled.entries)?;
-        self.store.commit(self.states.merge_set(pulled.entries)).await.map(drop).map_err(ExchangeError::from)
-    }
-
-    /// Builds the commit for a peer's batch. Fails on a namespace that this node does not know yet. The peer retries, and the council's
-    /// decision arrives in the meantime.
-    fn batch_set(&self, items: Vec<ReplicationItem>, answers: Vec<AnsweredRequest>) -> Result<WriteSet, ExchangeError> {
-        let view = self.local.view.load();
-        let mut relaxed = true;
-        let mut entries = Vec::with_capacity(items.len());
-        for ReplicationItem { ns, kind, key, what } in items {
-            let spec = view.namespace(&ns).ok_or_else(|| ExchangeError::UnknownNamespace(ns.clone()))?;
-            let evictable = spec.keeping == Retention::Evictable;
-            relaxed &= evictable;
-            let write = match what {
-                ItemBody::State(record) => Write::Merge(record),
-                ItemBody::Delta { version, delta, causes } => Write::Apply { version, delta, causes },
-            };
-            entries.push(Placed { slot: ClusterView::slot(&ns, key.as_bytes()), ns, kind, key, write, evictable });
-        }
-        // A peer's stored responses are kept no longer than this node's own.
-        let latest = self.local.now().plus_millis(millis(self.local.options.idempotency_ttl) + self.local.options.clock.ahead_ms_max);
-        let learned = |entry: AnsweredRequest| Some((RequestKey::new(entry.request).ok()?, entry.answer, entry.until.min(latest)));
-        Ok(WriteSet {
-            entries,
-            learned: answers.into_iter().filter_map(learned).collect(),
-            facts: vec![(HLC_HIGH, Some(wire::encode(&self.local.stamps.last())))],
-            durability: if relaxed { Durability::Relaxed } else { Durability::AtOnce },
-            ..WriteSet::default()
-        })
+        self.states.commit_batch(peer, items, answers).await
     }
 }

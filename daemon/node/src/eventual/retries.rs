@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Namespace, Version, lock};
 use isochrone_replica::{DoubleWrite, Entry, Record, State, is_put_back};
-use isochrone_store::{RequestKey, WriteSet};
+use isochrone_store::RequestKey;
 
 use super::write::IdempotencyRecord;
 use crate::cluster::view::ClusterView;
@@ -98,7 +98,7 @@ impl WritePath {
         let restored: Vec<Entry> = items.iter().filter_map(restore).collect();
         if !restored.is_empty() {
             tracing::debug!(keys = restored.len(), "restoring writes that the retry of an earlier request overwrote");
-            let committed = self.store.commit(WriteSet { log: true, ..self.states.merge_set(restored) }).await?;
+            let committed = self.states.merge(restored, true).await?;
             committed.outcomes.iter().filter_map(|outcome| outcome.logged).for_each(|sequence| self.operations.logged(sequence));
         }
         Ok(())

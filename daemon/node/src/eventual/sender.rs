@@ -1,30 +1,25 @@
 //! The sending end of replication. One task per peer reads the operation log from that peer's last acknowledged position (E5).
 
 use std::collections::VecDeque;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use isochrone_gossip::{ChannelSender, PeerBytes, Traffic};
-use isochrone_ident::{Epoch, Hlc, Kind, NodeId, Version, lock};
-use isochrone_replica::{Frontier, Pass, Record, ReportedWatermarks, Sequence};
-use isochrone_store::{Logged, RequestKey};
+use isochrone_ident::{Epoch, NodeId, lock};
+use isochrone_replica::{Frontier, Pass, ReportedWatermarks, Sequence};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
+use super::batch_builder::{BatchBuilder, GatheredBatch};
 use super::idle_streams::IDLE_CLOSE;
-use super::pull::RecordName;
 use crate::cluster::peers::wait_for_peer;
 use crate::eventual::log::OperationLog;
 use crate::options::Mutation;
 use crate::wire::error::ExchangeError;
 use crate::wire::frames::FrameQueue;
-use crate::wire::{self, AnsweredRequest, ItemBody, ReplicationItem, ReplicationMessage, ReplicationResponse};
+use crate::wire::{self, ReplicationMessage, ReplicationResponse};
 
-/// Operations read from the log at a time.
-const LOG_PAGE: usize = 512;
 /// The number of checkpoints kept to compute a stream's watermark.
 const CHECKPOINTS: usize = 64;
 /// The minimum interval between the extra heartbeats sent after new writes. Sessions that move between daemons wait for that watermark
@@ -36,8 +31,8 @@ const BATCH_INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// The maximum number of batches in flight to one peer. That is half a second's worth, however small they are.
 const OUTSTANDING_MAX: usize = 512;
 
-/// The number of large Redis objects for which a stream remembers what it has sent.
-const SENT_OBJECTS_MAX: usize = 1024;
+/// A full peer is told to catch up once it has skipped nothing for this long.
+const CATCH_UP_AFTER_SKIP: Duration = Duration::from_secs(2);
 
 /// Why a stream ended.
 enum StreamCloseReason {
@@ -49,14 +44,6 @@ enum StreamCloseReason {
     Idle,
     /// The stream failed, or the peer rejected a batch.
     Broken(String),
-}
-
-/// The next batch for a peer.
-struct GatheredBatch {
-    /// The last operation that it covers.
-    through: Sequence,
-    items: Vec<ReplicationItem>,
-    answers: Vec<AnsweredRequest>,
 }
 
 /// One stream to one peer.
@@ -72,8 +59,9 @@ struct ReplicationStream<'a> {
     frontier: Frontier,
     /// The log position and time of the last heartbeat.
     last_heartbeat: (Sequence, Instant),
-    /// The last write of this node that was sent for each large Redis object.
-    sent_objects: BTreeMap<RecordName, Hlc>,
+    batches: BatchBuilder<'a>,
+    /// When the peer last skipped writes, unless it has been told to catch up since.
+    skipped_at: Option<Instant>,
     out: ChannelSender,
 }
 
@@ -129,7 +117,8 @@ async fn run_stream(context: &OperationLog, peer: NodeId) -> StreamCloseReason {
         outstanding_bytes: 0,
         frontier: Frontier::new(CHECKPOINTS),
         last_heartbeat: (from, Instant::now()),
-        sent_objects: BTreeMap::new(),
+        batches: BatchBuilder::new(context, peer),
+        skipped_at: None,
         out,
     };
     stream.run(FrameQueue::of(answers)).await
@@ -207,8 +196,13 @@ impl ReplicationStream<'_> {
 
     /// Sends the operations up to `head` that the peer needs, as far as the window allows.
     async fn send_up_to(&mut self, head: Sequence) -> Result<(), ExchangeError> {
+        let began_at = self.sent;
         while self.sent < head && self.has_window_space() {
-            let GatheredBatch { through, items, answers } = self.gather()?;
+            if self.sent > began_at {
+                // Sending rarely waits, so a backlog would keep the connections and the other streams from running (C7).
+                tokio::task::yield_now().await;
+            }
+            let GatheredBatch { through, items, answers } = self.batches.next(self.sent)?;
             if through == self.sent {
                 break;
             }
@@ -236,92 +230,43 @@ impl ReplicationStream<'_> {
         }
     }
 
-    /// Builds the peer's next batch, in log order. A value or counter appears once, with its current state. A set, map or register appears
-    /// once per write, because replicas apply those in order (E2).
-    fn gather(&mut self) -> Result<GatheredBatch, ExchangeError> {
-        let page = self.context.store.log_after(self.sent, LOG_PAGE)?;
-        // After the page, so that the view is no older than any write in it (N2).
-        let view = self.context.local.view.load_full();
-        let last = last_versions(&page.operations);
-        let mut gathered = GatheredBatch { through: self.sent, items: Vec::new(), answers: Vec::new() };
-        let (mut seen, mut bytes) = (BTreeSet::new(), 0);
-        for logged in page.operations {
-            if bytes >= self.context.local.options.batch_bytes {
-                return Ok(gathered);
-            }
-            gathered.through = logged.sequence;
-            if view.is_removed(&logged.ns) || !view.receives_writes(self.peer, &logged.ns, logged.slot) {
-                continue;
-            }
-            if let Some(request) = &logged.request {
-                gathered.answers.extend(self.stored_response(request)?);
-            }
-            let name = (logged.ns.clone(), logged.kind, logged.key.clone());
-            if logged.delta.is_none() && !seen.insert(name.clone()) {
-                continue;
-            }
-            let version = last.get(&name).copied().unwrap_or(logged.version);
-            if let Some(item) = self.item(logged, version)? {
-                bytes += item.bytes();
-                gathered.items.push(item);
-            }
-        }
-        gathered.through = gathered.through.max(page.through);
-        Ok(gathered)
-    }
-
-    /// The item for a logged write: its delta if the log has one, and otherwise the key's current state, which comes from that write or a
-    /// later one. A read error ends the stream, so the write is not skipped.
-    fn item(&mut self, logged: Logged, version: Version) -> Result<Option<ReplicationItem>, ExchangeError> {
-        let Logged { slot, ns, kind, key, delta, .. } = logged;
-        if let Some(delta) = delta {
-            let causes = self.context.store.causes(slot, &ns, kind, key.as_bytes())?;
-            return Ok(Some(ReplicationItem { ns, kind, key, what: ItemBody::Delta { version: logged.version, delta, causes } }));
-        }
-        let Some(record) = self.context.store.get(slot, &ns, kind, key.as_bytes())? else { return Ok(None) };
-        let record = self.unsent_part((ns.clone(), kind, key.clone()), record);
-        let causes = record.causes.clone();
-        let part = record.as_typed().and_then(|typed| typed.part_of(self.context.local.id()));
-        let what = part.map_or(ItemBody::State(record), |delta| ItemBody::Delta { version, delta, causes });
-        Ok(Some(ReplicationItem { ns, kind, key, what }))
-    }
-
-    /// Reduces a large Redis object to what has changed since this stream last sent it, or since the peer certainly had it (R1).
-    fn unsent_part(&mut self, name: RecordName, record: Record) -> Record {
-        let Some(object) = record.as_object().filter(|object| !object.is_small()) else { return record };
-        let (me, delivered) = (self.context.local.id(), self.context.watermarks.delivered_through());
-        if self.sent_objects.len() >= SENT_OBJECTS_MAX {
-            self.sent_objects.clear();
-        }
-        let sent = self.sent_objects.insert(name, object.latest_of(me).unwrap_or_default()).unwrap_or_default();
-        Record::of_object(object.changes_since(me, sent.max(delivered))).caused_by(record.causes.clone())
-    }
-
-    fn stored_response(&self, request: &RequestKey) -> Result<Option<AnsweredRequest>, ExchangeError> {
-        let kept = self.context.store.kept_answer(request)?;
-        Ok(kept.map(|(answer, until)| AnsweredRequest { request: Bytes::copy_from_slice(request.as_bytes()), answer, until }))
-    }
-
     fn on_response(&mut self, bytes: &PeerBytes) -> Result<(), ExchangeError> {
         match wire::read(bytes)? {
             ReplicationResponse::Refused { reason, .. } => Err(ExchangeError::BatchRefused(reason)),
             ReplicationResponse::CaughtUp { through } => {
                 if lock(&self.context.delivery).caught_up(self.peer, through) {
+                    lock(&self.context.refusals_of_peers).remove(&self.peer);
                     tracing::info!(peer = %self.peer, "a lapsed peer has caught up");
                 }
                 Ok(())
             }
             ReplicationResponse::Acknowledged { through, epoch } => {
-                let Some((_, bytes)) = self.outstanding.pop_front().filter(|(sent, _)| *sent == through) else {
-                    return Err(ExchangeError::Protocol("the peer acknowledged a batch that was not sent"));
-                };
-                self.outstanding_bytes -= bytes;
-                let covered = if self.outstanding.is_empty() { self.sent } else { through };
-                self.context.acknowledge(self.peer, self.pass, covered, epoch);
-                lock(&self.context.refusals_of_peers).remove(&self.peer);
-                Ok(())
+                if self.skipped_at.is_none() {
+                    lock(&self.context.refusals_of_peers).remove(&self.peer);
+                }
+                self.on_acknowledged(through, epoch)
+            }
+            ReplicationResponse::Skipped { through, epoch } => {
+                lock(&self.context.delivery).skip(self.peer, through.min(self.sent));
+                if self.skipped_at.replace(Instant::now()).is_none() {
+                    tracing::warn!(peer = %self.peer, "a peer's store is full; anti-entropy will deliver the durable writes that it skips");
+                    let reason =
+                        ExchangeError::BatchRefused("its store is full, so it accepts only deletes and evictable writes".to_owned());
+                    lock(&self.context.refusals_of_peers).insert(self.peer, reason.to_string());
+                }
+                self.on_acknowledged(through, epoch)
             }
         }
+    }
+
+    fn on_acknowledged(&mut self, through: Sequence, epoch: Epoch) -> Result<(), ExchangeError> {
+        let Some((_, bytes)) = self.outstanding.pop_front().filter(|(sent, _)| *sent == through) else {
+            return Err(ExchangeError::Protocol("the peer acknowledged a batch that was not sent"));
+        };
+        self.outstanding_bytes -= bytes;
+        let covered = if self.outstanding.is_empty() { self.sent } else { through };
+        self.context.acknowledge(self.peer, self.pass, covered, epoch);
+        Ok(())
     }
 
     /// Notifies the peer if it has lapsed (E5). If it lapses further, its stream restarts.
@@ -331,6 +276,9 @@ impl ReplicationStream<'_> {
     }
 
     async fn heartbeat(&mut self) -> Result<(), ExchangeError> {
+        if self.skipped_at.take_if(|at| at.elapsed() >= CATCH_UP_AFTER_SKIP).is_some() {
+            self.notify_lapse().await?;
+        }
         self.last_heartbeat = (self.sent, Instant::now());
         // Read the floor first, so that a write that settles in between is at or before the head.
         let floor = self.context.local.stamp_floor();
@@ -350,12 +298,6 @@ impl ReplicationStream<'_> {
         };
         self.out.send(wire::encode(&heartbeat)).await.map_err(ExchangeError::from)
     }
-}
-
-/// The version of the last operation on each counter. The item sent for a counter covers all of its operations.
-fn last_versions(operations: &[Logged]) -> BTreeMap<RecordName, Version> {
-    let counters = operations.iter().filter(|logged| logged.kind == Kind::Counter);
-    counters.map(|logged| ((logged.ns.clone(), logged.kind, logged.key.clone()), logged.version)).collect()
 }
 
 /// The unacknowledged batches, oldest first: each one's last position and size in bytes.

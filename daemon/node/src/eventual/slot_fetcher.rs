@@ -33,7 +33,7 @@ use crate::wire::error::ExchangeError;
 use crate::wire::{self, FetchRequest, FetchResponse, FilledRequest, FilledResponse, SlotPage};
 
 /// Slots per fetch. Most slots of a young cluster are empty, and one round trip for each would take minutes.
-const SLOTS_PER_FETCH: usize = 256;
+const SLOTS_PER_FETCH: usize = 1024;
 /// The number of concurrent fetches.
 const CONCURRENT_FETCHES: usize = 4;
 /// The delay after a failed fetch, and between checks of a move's progress.
@@ -242,7 +242,7 @@ async fn commit_pages(
     if !entries.is_empty() {
         context.states.check_namespaces(&entries)?;
         context.states.observe_times(&entries)?;
-        context.store.commit(context.states.merge_set(entries)).await?;
+        context.states.merge(entries, false).await?;
     }
     if !to_drop.is_empty() {
         context.store.forget(to_drop).await?;

@@ -63,6 +63,15 @@ impl AdminService {
         if member && !self.activation.has_caught_up() {
             checks.push(check("origins", false, "the cluster file's origins are being activated".to_owned()));
         }
+        // Only new members wait, or a growing cluster would have no ready daemon.
+        if let Some(missing) = &view.missing_redundancy {
+            checks.push(check("redundancy", !self.is_new.load(Ordering::Relaxed), missing.clone()));
+        } else if member {
+            self.is_new.store(false, Ordering::Relaxed);
+        }
+        if self.local.home.phase().is_starting() {
+            checks.push(check("catch-up", false, "receiving the writes that it missed while it was down".to_owned()));
+        }
         if bootstrap::lacks_seeds(&self.local) {
             checks.push(check("seeds", true, bootstrap::NO_SEEDS.to_owned()));
         }
@@ -113,6 +122,7 @@ impl AdminService {
             self.strong_path.strong.is_store_full().then(|| summary(HealthLevel::Bad, full.to_owned())),
             (jump_ms.unsigned_abs() > self.local.options.clock.ahead_ms_max).then(|| summary(HealthLevel::Warn, jumped())),
             self.local.is_certificate_due().then(|| summary(HealthLevel::Warn, self.local.certificate_text())),
+            self.local.view.load().missing_redundancy.clone().map(|missing| summary(HealthLevel::Warn, missing)),
             lock(&self.survey.concern).clone(),
         ];
         match (problems.iter().flatten().min_by_key(|problem| problem.level != HealthLevel::Bad), &problems[0]) {

@@ -38,6 +38,8 @@ pub(crate) struct AdminService {
     pub(crate) strong_path: Arc<StrongPath>,
     pub(crate) activation: Arc<FileActivation>,
     pub(crate) eraser: Arc<NamespaceEraser>,
+    /// Whether this daemon has joined in this run, and its cluster has lacked replicas or voters ever since.
+    pub(crate) is_new: std::sync::atomic::AtomicBool,
     pub(crate) survey: SurveyState,
     /// Held while a cluster file is validated, so that concurrent requests use one core.
     pub(crate) validating: Arc<tokio::sync::Mutex<()>>,

@@ -1,7 +1,7 @@
-//! Decides where the commands of a batch run, and forwards them there.
+//! Decides where the commands of a batch run.
 //!
-//! If one daemon is the home of all keys, the batch is atomic there. Otherwise each home runs its own commands, and a command whose
-//! keys have several homes runs here. A batch with a strong key also runs here, unless it loses a conflict.
+//! If one daemon is the home of all keys, the batch runs there. Otherwise each home runs its own commands, which in a transaction happens
+//! under locks (C6). A command whose keys have several homes runs here. So does a batch with a strong key, unless it loses a conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,15 +9,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, Refusal, ReplyBudget};
-use isochrone_gossip::CallError;
-use isochrone_ident::{NodeId, lock};
-use isochrone_redis::{Protocol, Reply};
+use isochrone_ident::{Key, NodeId};
+use isochrone_redis::Reply;
 use tokio::time::Instant;
 
-use super::execution::{BatchShape, Executed, Role, partly_applied};
+use super::execution::{BatchShape, Executed, Role};
+use super::forwarding::{Forwarded, UnderLocks};
+use super::hand_over::RouteTicket;
+use super::home_locks::{HomeLocks, LockOptions};
 use super::keyspace::{KeyPlace, KeyRouter};
-use super::messages::{ForwardedBatch, ForwardedOutcome, RedisRequest};
 use super::{BATCH_TIMEOUT, RedisPath};
+use crate::cluster::home_state::{HAND_OVER_POLL, HomePhase};
 use crate::cluster::view::ClusterView;
 use crate::options::Mutation;
 
@@ -35,17 +37,12 @@ enum Route {
     Strong,
 }
 
-/// The result of sending a batch to another daemon.
-enum Forwarded {
-    Done(Executed),
-    /// The encoded error with which it failed.
-    Failed(Bytes),
-}
-
-fn encoded(reply: &Reply, protocol: Protocol) -> Bytes {
-    let mut bytes = Vec::new();
-    reply.encode(protocol, &mut bytes);
-    bytes.into()
+/// One home's share of a transaction.
+#[derive(Default)]
+struct HomePart {
+    keys: Vec<Key>,
+    /// Positions in the transaction.
+    commands: Vec<usize>,
 }
 
 fn part_of(batch: &RedisBatch, commands: Vec<Vec<Bytes>>) -> RedisBatch {
@@ -58,102 +55,237 @@ impl RedisPath {
     /// Runs a client's batch.
     pub(crate) async fn run(self: &Arc<Self>, batch: RedisBatch) -> Replies {
         self.check_ready(&batch.database).await?;
-        match self.route(&batch.database, &BatchShape::of(&batch.commands, &batch.watched))? {
-            Route::Several if batch.commands.len() > 1 || !batch.watched.is_empty() => Box::pin(self.run_by_home(batch)).await,
-            Route::Strong => Box::pin(self.run_strong(batch)).await,
-            route => self.run_at(route, batch, Instant::now() + BATCH_TIMEOUT).await,
+        while self.local.home.phase() == HomePhase::Connecting {
+            tokio::time::sleep(HAND_OVER_POLL).await;
+        }
+        let routed = self.route(&batch.database, &BatchShape::of(&batch.commands, &batch.watched))?;
+        let is_divisible = !(batch.is_transaction && self.local.has_cache_rule(Mutation::NoHomeLocks));
+        match routed.0 {
+            Route::Several if is_divisible && (batch.commands.len() > 1 || !batch.watched.is_empty()) => {
+                drop(routed);
+                Box::pin(self.run_by_home(batch)).await
+            }
+            Route::Strong => {
+                drop(routed);
+                Box::pin(self.run_strong(batch)).await
+            }
+            _ => self.run_at(routed, batch, Instant::now() + BATCH_TIMEOUT).await,
         }
     }
 
-    fn route(&self, database: &RedisDatabase, shape: &BatchShape) -> Result<Route, Refusal> {
+    fn route(&self, database: &RedisDatabase, shape: &BatchShape) -> Result<(Route, RouteTicket), Refusal> {
+        let ticket = self.state.away.ticket();
         let view = self.local.view.load();
         let router = KeyRouter { path: self, view: &view, database, is_chosen: false };
-        let places = shape.keys.iter().map(|key| Ok(router.locate(key.as_bytes())?.2)).collect::<Result<BTreeSet<_>, Refusal>>()?;
-        Ok(match (places.first(), places.last()) {
+        let mut places = BTreeSet::new();
+        let mut needs_home = shape.may_write;
+        let mut is_moving = false;
+        for key in &shape.keys {
+            let (spec, slot, place) = router.locate(key.as_bytes())?;
+            is_moving = is_moving || self.is_home_moving(&view, spec, slot);
+            needs_home = needs_home || self.reads_at_home(&view, spec, slot);
+            places.insert(place);
+        }
+        let route = match (places.first(), places.last()) {
             (_, Some(KeyPlace::Strong)) => Route::Strong,
-            (first, last) if first != last => Route::Several,
-            // A read copy saves the round trip to another region.
-            (Some(KeyPlace::Remote(home)), _) if shape.may_write || self.is_in_region(&view, *home) => Route::Home(*home),
+            // The batch waits here, and is routed again.
+            (first, last) if first != last || is_moving => Route::Several,
+            (Some(KeyPlace::Remote(home)), _) if needs_home => Route::Home(*home),
             _ => Route::Here,
-        })
+        };
+        Ok((route, ticket))
     }
 
-    /// Runs a batch at one daemon. What another daemon declines runs here.
-    async fn run_at(self: &Arc<Self>, route: Route, mut batch: RedisBatch, deadline: Instant) -> Replies {
+    /// Runs a batch at one daemon. What another daemon declines runs here. While a home is changing, the batch waits (C3).
+    async fn run_at(self: &Arc<Self>, routed: (Route, RouteTicket), mut batch: RedisBatch, deadline: Instant) -> Replies {
+        let (mut route, mut ticket) = routed;
         let mut replies = Vec::new();
-        let with_error = |mut replies: Vec<Reply>, error: Reply, count| {
-            replies.extend(std::iter::repeat_n(error, count));
-            Ok(Some(replies))
-        };
-        while let Route::Home(home) = route {
-            match Box::pin(self.forward(home, &batch, deadline)).await {
-                Ok(Forwarded::Done(Executed::Aborted)) => return Ok(None),
-                Ok(Forwarded::Done(Executed::Declined)) => break,
+        let error = loop {
+            let result = match route {
+                Route::Home(home) => Box::pin(self.forward(home, &batch, None, deadline)).await,
+                Route::Several if batch.is_transaction => Box::pin(self.run_under_locks(&batch, deadline)).await.map(Forwarded::Done),
+                _ => self.execute(&batch, Role::Coordinator, deadline).await.map(Forwarded::Done),
+            };
+            let refusal = match result {
+                Ok(Forwarded::Done(Executed::Declined)) if route != Route::Here => {
+                    route = Route::Here;
+                    continue;
+                }
+                Ok(Forwarded::Done(Executed::Aborted | Executed::Declined)) => return Ok(None),
                 Ok(Forwarded::Done(Executed::Ran(mut ran))) => {
                     batch.commands.drain(..ran.len());
                     replies.append(&mut ran);
                     if batch.commands.is_empty() {
                         return Ok(Some(replies));
                     }
+                    continue;
                 }
-                Ok(Forwarded::Failed(error)) => return with_error(replies, Reply::Encoded(error), batch.commands.len()),
-                Err(refusal) if replies.is_empty() => return Err(refusal),
-                Err(refusal) => return with_error(replies, refusal.to_redis_reply(), batch.commands.len()),
+                Ok(Forwarded::Done(Executed::Moved)) => {
+                    drop(ticket);
+                    match self.route_again(&batch, deadline).await {
+                        Ok(routed) => {
+                            (route, ticket) = routed;
+                            continue;
+                        }
+                        Err(refusal) => refusal,
+                    }
+                }
+                Ok(Forwarded::Failed(error)) => break Reply::Encoded(error),
+                Err(refusal) => refusal,
+            };
+            if replies.is_empty() {
+                return Err(refusal);
             }
-        }
-        match self.execute(&batch, Role::Coordinator, deadline).await {
-            Ok(Executed::Ran(ran)) if replies.is_empty() => Ok(Some(ran)),
-            Ok(Executed::Ran(ran)) => Ok(Some(replies.into_iter().chain(ran).collect())),
-            Ok(Executed::Aborted | Executed::Declined) => Ok(None),
-            Err(refusal) if replies.is_empty() => Err(refusal),
-            Err(refusal) => with_error(replies, refusal.to_redis_reply(), batch.commands.len()),
-        }
+            break refusal.to_redis_reply();
+        };
+        replies.extend(std::iter::repeat_n(error, batch.commands.len()));
+        Ok(Some(replies))
     }
 
-    /// Runs the commands of each home together. A command with several homes waits for those before it.
+    async fn route_again(&self, batch: &RedisBatch, deadline: Instant) -> Result<(Route, RouteTicket), Refusal> {
+        tokio::time::sleep(HAND_OVER_POLL).await;
+        if *self.local.stop.borrow() {
+            return Err(Refusal::NotReady { detail: "it is stopping".into() });
+        } else if Instant::now() >= deadline {
+            return Err(Refusal::DeadlineBefore);
+        }
+        self.route(&batch.database, &BatchShape::of(&batch.commands, &batch.watched))
+    }
+
+    /// Locks the keys of a transaction, and lets each home run its own commands, so that no large value has to travel. Declines if a
+    /// command has no single home.
+    async fn run_under_locks(self: &Arc<Self>, batch: &RedisBatch, deadline: Instant) -> Result<Executed, Refusal> {
+        let Some(parts) = self.split_by_home(batch) else { return Ok(Executed::Declined) };
+        let mut locks = HomeLocks::new(self);
+        for (home, part) in &parts {
+            let options = LockOptions { may_wait: true, wants_records: false, deadline };
+            if locks.lock(*home, &batch.database.namespace, part.keys.clone(), options).await.is_none() {
+                return Ok(Executed::Moved);
+            }
+        }
+        for (key, version) in &batch.watched {
+            if self.key_version(&batch.database, key).await? != *version {
+                return Ok(Executed::Aborted);
+            }
+        }
+        let under_locks = UnderLocks { locks: locks.number, now_ms: self.now_ms() };
+        let commands_of = |part: &HomePart| part_of(batch, part.commands.iter().map(|index| batch.commands[*index].clone()).collect());
+        let commit = |(home, part): (NodeId, RedisBatch)| async move {
+            if home == self.local.id() {
+                self.execute_locked(&part, home, under_locks, deadline).await.map(Forwarded::Done)
+            } else {
+                self.forward(home, &part, Some(under_locks), deadline).await
+            }
+        };
+        let results = join_all(Vec::from_iter(parts.iter().map(|(home, part)| commit((*home, commands_of(part)))))).await;
+        if results.iter().all(|result| matches!(result, Ok(Forwarded::Done(Executed::Ran(_))))) {
+            locks.homes.clear();
+        }
+        drop(locks);
+        let mut replies = vec![Reply::Nil; batch.commands.len()];
+        for (part, mut result) in parts.values().zip(results) {
+            // Its replies do not fit in a message, or its home has failed.
+            if matches!(result, Ok(Forwarded::Done(Executed::Declined))) {
+                result = self.execute(&commands_of(part), Role::Coordinator, deadline).await.map(Forwarded::Done);
+            }
+            let ran = match result {
+                Ok(Forwarded::Done(Executed::Ran(ran))) => ran,
+                Ok(Forwarded::Done(_)) => vec![Refusal::DeadlineBefore.to_redis_reply(); part.commands.len()],
+                Ok(Forwarded::Failed(error)) => vec![Reply::Encoded(error); part.commands.len()],
+                Err(refusal) => vec![refusal.to_redis_reply(); part.commands.len()],
+            };
+            for (index, reply) in part.commands.iter().zip(ran) {
+                replies[*index] = reply;
+            }
+        }
+        Ok(Executed::Ran(replies))
+    }
+
+    fn split_by_home(&self, batch: &RedisBatch) -> Option<BTreeMap<NodeId, HomePart>> {
+        if !self.local.has_cache_rule(Mutation::NoHomeLocks) {
+            return None;
+        }
+        let view = self.local.view.load();
+        let spec = view.namespace(&batch.database.namespace)?;
+        let keys = BatchShape::of(&batch.commands, &batch.watched).keys;
+        let mut homes = BTreeMap::new();
+        for key in keys {
+            let slot = ClusterView::slot(&spec.name, key.as_bytes());
+            if self.is_home_moving(&view, spec, slot) {
+                return None;
+            }
+            homes.insert(key, self.home_of(&view, spec, slot)?);
+        }
+        let mut parts: BTreeMap<NodeId, HomePart> = BTreeMap::new();
+        for (index, command) in batch.commands.iter().enumerate() {
+            let shape = BatchShape::of([command], &[]);
+            let home = homes[shape.keys.first()?];
+            if shape.spans_keys || shape.keys.iter().any(|key| homes[key] != home) {
+                return None;
+            }
+            parts.entry(home).or_default().commands.push(index);
+        }
+        for (key, home) in homes {
+            parts.entry(home).or_default().keys.push(key);
+        }
+        Some(parts)
+    }
+
+    /// Runs the commands of each home together. A command with several homes waits for those before it. Before cluster format 4,
+    /// transactions run this way too.
     async fn run_by_home(self: &Arc<Self>, mut batch: RedisBatch) -> Replies {
         let deadline = Instant::now() + BATCH_TIMEOUT;
         if !batch.watched.is_empty() {
             let mut check = part_of(&batch, Vec::new());
             check.watched = std::mem::take(&mut batch.watched);
-            let route = self.route(&batch.database, &BatchShape::of(&batch.commands, &[]))?;
+            let (route, ticket) = self.route(&batch.database, &BatchShape::of(&batch.commands, &[]))?;
             // The keys that share the commands' home are checked again there, atomically.
             let shares_route = |watched: &&(_, KeyVersion)| {
                 let mut shape = BatchShape::of(&[], std::slice::from_ref(*watched));
                 shape.may_write = matches!(route, Route::Home(_));
-                self.route(&batch.database, &shape) == Ok(route)
+                self.route(&batch.database, &shape).is_ok_and(|(other, _)| other == route)
             };
             batch.watched = check.watched.iter().filter(shares_route).cloned().collect();
-            if self.run_at(Route::Here, check, deadline).await?.is_none() {
+            if self.run_at((Route::Here, Arc::clone(&ticket)), check, deadline).await?.is_none() {
                 return Ok(None);
             } else if route != Route::Several {
-                return self.run_at(route, batch, deadline).await;
+                return self.run_at((route, ticket), batch, deadline).await;
             }
         }
         // A read must take the same route as the writes of its key, or it could overtake them.
         let may_write = BatchShape::of(&batch.commands, &[]).may_write;
-        let routes = batch.commands.chunks(1).map(|command| {
-            let mut shape = BatchShape::of(command, &[]);
-            shape.may_write = may_write;
-            self.route(&batch.database, &shape)
-        });
-        let routes = routes.collect::<Result<Vec<_>, _>>()?;
-        let is_barrier = |index: &usize| routes[*index] == Route::Several || BatchShape::of([&batch.commands[*index]], &[]).spans_keys;
-        let (indexes, mut replies): (Vec<_>, _) = ((0..routes.len()).collect(), vec![Reply::Nil; routes.len()]);
-        let groups: Vec<&[usize]> = indexes.chunk_by(|one, next| !is_barrier(one) && !is_barrier(next)).collect();
+        let mut replies = vec![Reply::Nil; batch.commands.len()];
         let mut budget = ReplyBudget::default();
-        for group in groups {
+        let mut next = 0;
+        while next < batch.commands.len() {
             if let Some(error) = budget.exceeded() {
-                replies[group[0]..].fill(error);
+                replies[next..].fill(error);
                 break;
             }
+            let ticket = self.state.away.ticket();
             let mut by_route = BTreeMap::<_, Vec<usize>>::new();
-            group.iter().for_each(|index| by_route.entry(routes[*index]).or_default().push(*index));
-            let parts = by_route.iter().map(|(route, indexes)| {
+            while let Some(command) = batch.commands.get(next) {
+                let mut shape = BatchShape::of([command], &[]);
+                shape.may_write = may_write;
+                let route = self.route(&batch.database, &shape).map_or(Route::Here, |(route, _)| route);
+                let is_barrier = route == Route::Several || shape.spans_keys;
+                // After a hand-over, a key's later commands take another route, and must not overtake the earlier ones.
+                let has_switched = !Arc::ptr_eq(&ticket, &self.state.away.ticket());
+                if (is_barrier || has_switched) && !by_route.is_empty() {
+                    break;
+                }
+                by_route.entry(route).or_default().push(next);
+                next += 1;
+                if is_barrier {
+                    break;
+                }
+            }
+            let parts = Vec::from_iter(by_route.iter().map(|(route, indexes)| {
                 let part = part_of(&batch, indexes.iter().map(|index| batch.commands[*index].clone()).collect());
-                self.run_at(*route, part, Instant::now() + BATCH_TIMEOUT)
-            });
-            for (indexes, ran) in by_route.values().zip(join_all(parts.collect::<Vec<_>>()).await) {
+                self.run_at((*route, Arc::clone(&ticket)), part, Instant::now() + BATCH_TIMEOUT)
+            }));
+            drop(ticket);
+            for (indexes, ran) in by_route.values().zip(join_all(parts).await) {
                 let ran = ran.map_or_else(|refusal| vec![refusal.to_redis_reply(); indexes.len()], Option::unwrap_or_default);
                 budget.charge(&ran);
                 indexes.iter().zip(ran).for_each(|(index, reply)| replies[*index] = reply);
@@ -180,8 +312,11 @@ impl RedisPath {
             }
             let part = part_of(&batch, vec![command.clone()]);
             let ran = match self.route(&part.database, &BatchShape::of(&part.commands, &[])) {
-                Ok(Route::Strong) => self.run_contended(part).await,
-                Ok(route) => self.run_at(route, part, Instant::now() + BATCH_TIMEOUT).await,
+                Ok((Route::Strong, ticket)) => {
+                    drop(ticket);
+                    self.run_contended(part).await
+                }
+                Ok(routed) => self.run_at(routed, part, Instant::now() + BATCH_TIMEOUT).await,
                 Err(refusal) => Err(refusal),
             };
             let ran = ran.map_or_else(|refusal| vec![refusal.to_redis_reply()], Option::unwrap_or_default);
@@ -198,7 +333,7 @@ impl RedisPath {
         match self.execute(&batch, Role::FirstTry, deadline).await? {
             Executed::Ran(replies) => return Ok(Some(replies)),
             Executed::Aborted => return Ok(None),
-            Executed::Declined => {}
+            Executed::Declined | Executed::Moved => {}
         }
         let (view, keys) = (self.local.view.load_full(), BatchShape::of(&batch.commands, &batch.watched).keys);
         let places = keys.iter().map(|key| (batch.database.namespace_of(key.as_bytes()), key));
@@ -206,91 +341,7 @@ impl RedisPath {
             let strong = &self.strong_path.strong;
             Some(strong.owner(&*strong.configuration(ClusterView::slot(ns, key.as_bytes()))?))
         });
-        let owner = owner.filter(|owner| *owner != self.local.id() && self.is_reachable(*owner));
-        self.run_at(owner.map_or(Route::Here, Route::Home), batch, deadline).await
-    }
-
-    /// Runs at each home the commands that repeat the effects of a batch that ran here.
-    pub(super) async fn apply_at_homes(
-        self: &Arc<Self>,
-        database: &Arc<RedisDatabase>,
-        commands: BTreeMap<NodeId, Vec<Vec<Bytes>>>,
-        deadline: Instant,
-    ) -> Result<(), Refusal> {
-        let apply = |(home, commands)| async move {
-            let mut batch = RedisBatch::new(Arc::clone(database), commands, Protocol::Resp2);
-            batch.is_transaction = true;
-            match self.forward(home, &batch, deadline).await? {
-                Forwarded::Done(Executed::Ran(_)) => Ok(()),
-                Forwarded::Done(_) => Err(partly_applied(&format!("{home} did not accept its part"))),
-                Forwarded::Failed(error) => Err(partly_applied(String::from_utf8_lossy(&error).trim())),
-            }
-        };
-        join_all(commands.into_iter().map(apply).collect::<Vec<_>>()).await.into_iter().collect()
-    }
-
-    async fn forward(&self, home: NodeId, batch: &RedisBatch, deadline: Instant) -> Result<Forwarded, Refusal> {
-        let RedisDatabase { namespace, strong_keys, .. } = &*batch.database;
-        let request = RedisRequest::Run(ForwardedBatch {
-            namespace: namespace.clone(),
-            strong_keys: strong_keys.clone(),
-            commands: batch.commands.iter().map(|command| self.state.scripts.with_source(command)).collect(),
-            is_transaction: batch.is_transaction,
-            watched: batch.watched.iter().map(|(key, version)| (key.clone(), version.0)).collect(),
-            is_resp3: batch.protocol == Protocol::Resp3,
-            clock: self.local.stamps.last(),
-            flush: self.local.flushes.of(namespace),
-        });
-        if self.local.options.has_planted_bug(Mutation::ResendForwarded) {
-            let _ = self.call::<ForwardedOutcome>(home, &request, deadline).await;
-        }
-        let shape = BatchShape::of(&batch.commands, &[]);
-        Ok(match self.call(home, &request, deadline).await {
-            Ok(ForwardedOutcome::Ran { replies, clock }) => {
-                if replies.len() > batch.commands.len() || (replies.is_empty() && !batch.commands.is_empty()) {
-                    return Err(Refusal::OutcomeUnknown { detail: format!("{home} sent the wrong number of replies").into() });
-                }
-                // A flush or a plain write that follows must get a later version.
-                if shape.may_write && self.local.stamps.observe(clock, self.local.now()).is_ok() {
-                    let slots = shape.keys.iter().map(|key| ClusterView::slot(namespace, key.as_bytes()));
-                    slots.for_each(|slot| self.state.recent_writes.record(slot, home, clock));
-                    lock(&self.state.forwarded).note(home, clock);
-                }
-                Forwarded::Done(Executed::Ran(replies.into_iter().map(Reply::Encoded).collect()))
-            }
-            Ok(ForwardedOutcome::Aborted) => Forwarded::Done(Executed::Aborted),
-            Ok(ForwardedOutcome::Failed(error)) => Forwarded::Failed(error),
-            Ok(ForwardedOutcome::Declined) => Forwarded::Done(Executed::Declined),
-            Err(error) if CallError::is_unsent(&error) || !shape.may_write => Forwarded::Done(Executed::Declined),
-            Err(error) => return Err(Refusal::OutcomeUnknown { detail: format!("{home}: {error}").into() }),
-        })
-    }
-
-    /// Runs a batch for another daemon's client.
-    pub(super) async fn run_forwarded(self: &Arc<Self>, forwarded: ForwardedBatch, deadline: Instant) -> ForwardedOutcome {
-        let mut database = RedisDatabase::new(0, forwarded.namespace);
-        database.strong_keys = forwarded.strong_keys;
-        let flushes: Vec<_> = forwarded.flush.iter().map(|flush| (database.namespace.clone(), *flush)).collect();
-        let is_ready = self.check_ready(&database).await.is_ok()
-            && self.local.stamps.observe(forwarded.clock, self.local.now()).is_ok()
-            && self.record_flushes(&flushes).await.is_ok();
-        if !is_ready {
-            return ForwardedOutcome::Declined;
-        }
-        let protocol = if forwarded.is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
-        let mut batch = RedisBatch::new(Arc::new(database), forwarded.commands, protocol);
-        batch.is_transaction = forwarded.is_transaction;
-        batch.watched = forwarded.watched.into_iter().map(|(key, version)| (key, KeyVersion(version))).collect();
-        // The rest of the time is for the response, so that the sender learns that nothing was applied.
-        let deadline = Instant::now() + deadline.saturating_duration_since(Instant::now()) * 9 / 10;
-        match self.execute(&batch, Role::Home, deadline).await {
-            Ok(Executed::Ran(replies)) => ForwardedOutcome::Ran {
-                replies: replies.iter().map(|reply| encoded(reply, protocol)).collect(),
-                clock: self.local.stamps.last(),
-            },
-            Ok(Executed::Aborted) => ForwardedOutcome::Aborted,
-            Ok(Executed::Declined) => ForwardedOutcome::Declined,
-            Err(refusal) => ForwardedOutcome::Failed(encoded(&refusal.to_redis_reply(), protocol)),
-        }
+        let owner = owner.filter(|owner| *owner != self.local.id() && self.is_available(*owner));
+        self.run_at((owner.map_or(Route::Here, Route::Home), self.state.away.ticket()), batch, deadline).await
     }
 }

@@ -5,23 +5,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
 use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, Refusal};
-use isochrone_config::NamespaceSpec;
-use isochrone_ident::{Key, Kind, Slot};
+use isochrone_ident::{Key, NodeId};
 use isochrone_redis::{Batch, Command, Effect, Outcome, Reply};
-use isochrone_replica::Session;
 use tokio::time::Instant;
 
+use super::forwarding::UnderLocks;
+use super::home_locks::HomeLocks;
 use super::interpreters::{interpreter_for, run_long};
 use super::keyspace::{BatchKeys, KeyPlace, KeyRouter, Missing};
 use super::local::{LoadedKey, SlotGuard};
-use super::{BATCH_TIMEOUT, RedisPath, records, spec_of, strong};
-use crate::eventual::find::KeyLookup;
+use super::{BATCH_TIMEOUT, RedisPath, records, spec_of};
+use crate::cluster::view::ClusterView;
 use crate::options::Mutation;
 
-/// How many keys are fetched from other daemons at a time.
-const CONCURRENT_LOADS: usize = 64;
 /// The longest pause before a batch that lost a conflict runs again.
 const CONFLICT_PAUSE_MAX_MS: u64 = 50;
 /// A script that still needs further keys this close to its deadline is refused.
@@ -36,6 +33,8 @@ pub(super) enum Executed {
     Aborted,
     /// Nothing was applied, and another daemon should run the batch.
     Declined,
+    /// Nothing was applied, because a home is changing. The batch must be routed again after a pause.
+    Moved,
 }
 
 /// Why this daemon runs a batch.
@@ -47,6 +46,14 @@ pub(super) enum Role {
     Coordinator,
     /// Another daemon has forwarded it. It declines the batch if that needs an eventual key that it does not replicate.
     Home,
+    /// The same, if that daemon is in another region.
+    StandIn,
+}
+
+impl Role {
+    pub(super) const fn is_forwarded(self) -> bool {
+        matches!(self, Self::Home | Self::StandIn)
+    }
 }
 
 fn borrowed(arguments: &[Bytes]) -> Vec<&[u8]> {
@@ -64,7 +71,7 @@ pub(super) struct BatchShape {
     /// Whether their replies and effects are the same whatever the keys hold.
     pub(super) overwrites: bool,
     /// Whether their effects are.
-    needs_no_state: bool,
+    pub(super) needs_no_state: bool,
 }
 
 impl BatchShape {
@@ -92,16 +99,19 @@ enum Attempt {
     Lacks(Missing),
 }
 
-struct Execution<'a> {
-    path: &'a Arc<RedisPath>,
+pub(super) struct Execution<'a> {
+    pub(super) path: &'a Arc<RedisPath>,
     batch: &'a RedisBatch,
     /// Other clients' batches on the same key, which share the commit.
     followers: &'a [&'a RedisBatch],
-    role: Role,
-    shape: BatchShape,
-    keys: BatchKeys<'a>,
-    strong_guards: Vec<SlotGuard>,
-    deadline: Instant,
+    pub(super) role: Role,
+    pub(super) shape: BatchShape,
+    pub(super) keys: BatchKeys<'a>,
+    pub(super) strong_guards: Vec<SlotGuard>,
+    pub(super) home_locks: HomeLocks<'a>,
+    /// Set for a part of a larger batch, so that all parts agree on what has expired.
+    fixed_now_ms: Option<i64>,
+    pub(super) deadline: Instant,
 }
 
 impl RedisPath {
@@ -114,75 +124,81 @@ impl RedisPath {
         role: Role,
         deadline: Instant,
     ) -> (usize, Result<Executed, Refusal>) {
-        let (view, batch, followers) = (self.local.view.load_full(), batches[0], &batches[1..]);
-        let keys = BatchKeys::new(KeyRouter { path: self, view: &view, database: &batch.database, is_chosen: role == Role::Home });
-        let mut execution = Execution { path: self, batch, followers, role, shape, keys, strong_guards: Vec::new(), deadline };
+        let view = self.local.view.load_full();
+        let mut execution = Execution::new(self, &view, batches, shape, role, deadline);
         let result = execution.run().await;
         (1 + execution.followers.len(), result)
+    }
+
+    /// Runs this home's part of a batch under the locks that `holder` has taken, and releases them.
+    pub(super) async fn execute_locked(
+        self: &Arc<Self>,
+        batch: &RedisBatch,
+        holder: NodeId,
+        UnderLocks { locks, now_ms }: UnderLocks,
+        deadline: Instant,
+    ) -> Result<Executed, Refusal> {
+        let locked = self.state.granted.take(holder, locks).ok_or_else(|| partly_applied("its locks have timed out"))?;
+        let view = self.local.view.load_full();
+        let batches = [batch];
+        let mut execution = Execution::new(self, &view, &batches, BatchShape::of(&batch.commands, &[]), Role::Home, deadline);
+        execution.fixed_now_ms = Some(now_ms);
+        execution.adopt(locked)?;
+        execution.run().await
     }
 
     /// The version that `WATCH` remembers.
     pub(crate) async fn key_version(self: &Arc<Self>, database: &RedisDatabase, key: &Key) -> Result<KeyVersion, Refusal> {
         self.check_ready(database).await?;
         let view = self.local.view.load_full();
-        let loaded =
-            KeyRouter { path: self, view: &view, database, is_chosen: false }.read(self, key, Instant::now() + BATCH_TIMEOUT).await?;
+        let router = KeyRouter { path: self, view: &view, database, is_chosen: false };
+        let (spec, _, place) = router.locate(key.as_bytes())?;
+        let loaded = router.read_at(self, LoadedKey::missing(spec, key.clone()), place, true, Instant::now() + BATCH_TIMEOUT).await?;
         let version = loaded.version(self.now_ms());
         self.unload(loaded);
         Ok(version)
     }
 }
 
-impl<'a> KeyRouter<'a> {
-    /// Reads a key without locking it.
-    pub(super) async fn read(&self, path: &Arc<RedisPath>, key: &Key, deadline: Instant) -> Result<LoadedKey<'a>, Refusal> {
-        let (spec, _, place) = self.locate(key.as_bytes())?;
-        self.read_at(path, spec, place, key.clone(), deadline).await
-    }
-
-    async fn read_at(
-        &self,
-        path: &Arc<RedisPath>,
-        spec: &'a NamespaceSpec,
-        place: KeyPlace,
-        key: Key,
-        deadline: Instant,
-    ) -> Result<LoadedKey<'a>, Refusal> {
-        let mut loaded = LoadedKey::missing(spec, key.clone());
-        let session = path.session_for(loaded.slot);
-        let wanted = KeyLookup { spec, slot: loaded.slot, ns: &spec.name, kind: Kind::Value, key: &key, session: &session, deadline };
-        match place {
-            KeyPlace::Local => return path.load_local(&mut loaded).map(|()| loaded),
-            KeyPlace::Strong => return path.load_strong(&mut loaded, deadline).await.map(|()| loaded),
-            // Only the home is certain to have what the region's other daemons have written.
-            KeyPlace::Remote(home) if path.is_in_region(self.view, home) => {
-                let request = KeyLookup { session: &Session::default(), ..wanted }.request(None);
-                let response = path.reads.read_from_replica(home, request, deadline.min(Instant::now() + path.local.options.read_deadline));
-                if let Some(response) = response.await.ok().filter(|response| wanted.is_fresh_enough(response.age_ms)) {
-                    path.load_record(&mut loaded, response.record);
-                    return Ok(loaded);
-                }
-            }
-            KeyPlace::Remote(_) | KeyPlace::Unreachable => {}
-        }
-        path.load_record(&mut loaded, path.reads.find(self.view, &wanted).await?.record);
-        Ok(loaded)
-    }
-}
-
 impl<'a> Execution<'a> {
+    fn new(
+        path: &'a Arc<RedisPath>,
+        view: &'a ClusterView,
+        batches: &'a [&'a RedisBatch],
+        shape: BatchShape,
+        role: Role,
+        deadline: Instant,
+    ) -> Self {
+        let batch = batches[0];
+        let mut keys = BatchKeys::new(KeyRouter { path, view, database: &batch.database, is_chosen: role.is_forwarded() });
+        keys.is_stand_in = role == Role::StandIn;
+        let home_locks = HomeLocks::new(path);
+        Self {
+            path,
+            batch,
+            followers: &batches[1..],
+            role,
+            shape,
+            keys,
+            strong_guards: Vec::new(),
+            home_locks,
+            fixed_now_ms: None,
+            deadline,
+        }
+    }
+
     async fn run(&mut self) -> Result<Executed, Refusal> {
         let (seed, declared) = (self.path.state.seed(), self.shape.keys.len());
         loop {
-            if !self.load().await? {
-                return Ok(Executed::Declined);
+            if let Some(ended) = self.load().await? {
+                return Ok(ended);
             }
             let attempt = if self.shape.has_script { run_long(|| self.attempt(seed)) } else { self.attempt(seed) }?;
             match attempt {
                 Attempt::Aborted => return Ok(Executed::Aborted),
                 Attempt::Lacks(Missing::Failed(refusal)) => return Err(refusal),
+                Attempt::Lacks(Missing::OtherHome) => return Ok(Executed::Declined),
                 Attempt::Lacks(Missing::Key(key)) => {
-                    self.keys.release_local();
                     let max = (self.shape.keys.len() - declared) as u64;
                     if max > 1 && Instant::now() + COMMIT_RESERVE >= self.deadline {
                         let what = "keys that are not in KEYS, because each costs a round trip".into();
@@ -191,14 +207,14 @@ impl<'a> Execution<'a> {
                     self.shape.keys.insert(key);
                 }
                 Attempt::Lacks(Missing::Listing(request)) => {
-                    self.keys.release_local();
+                    self.release_locks();
                     let listing = Box::pin(self.path.list(self.keys.router, &request)).await?;
                     self.keys.listings.insert(request, listing);
                     // A listing takes as long as the database is large, and has its own timeouts.
                     self.deadline = self.deadline.max(Instant::now() + BATCH_TIMEOUT / 2);
                 }
                 Attempt::Ran(replies, outcome) => {
-                    if self.role == Role::Home && self.is_too_large_to_forward(&replies) {
+                    if self.role.is_forwarded() && self.is_too_large_to_forward(&replies) {
                         return Ok(Executed::Declined);
                     } else if self.commit(outcome).await? {
                         return Ok(Executed::Ran(replies));
@@ -216,6 +232,8 @@ impl<'a> Execution<'a> {
 
     async fn pause_after_conflict(&mut self) -> Result<(), Refusal> {
         self.keys = BatchKeys::new(self.keys.router);
+        self.keys.is_stand_in = self.role == Role::StandIn;
+        self.release_locks();
         let random = xxhash_rust::xxh3::xxh3_64(&self.path.state.seed().to_le_bytes());
         tokio::time::sleep(Duration::from_millis(random % CONFLICT_PAUSE_MAX_MS)).await;
         if Instant::now() >= self.deadline {
@@ -230,62 +248,8 @@ impl<'a> Execution<'a> {
         replies.iter().map(Reply::encoded_bytes_max).sum::<usize>() > self.path.local.options.frame_bytes - (1 << 10)
     }
 
-    /// Loads the keys that are named and not loaded yet. The local ones come last, so that no lock on one is held across a round trip.
-    /// Returns `false` if the batch must be declined.
-    async fn load(&mut self) -> Result<bool, Refusal> {
-        let router = self.keys.router;
-        let (mut local, mut others) = (Vec::new(), Vec::new());
-        for key in self.shape.keys.iter().filter(|key| !self.keys.keys.contains_key(*key)) {
-            match router.locate(key.as_bytes())? {
-                (spec, _, KeyPlace::Local) => local.push(LoadedKey::missing(spec, key.clone())),
-                (_, _, KeyPlace::Remote(_) | KeyPlace::Unreachable) if self.role == Role::Home => return Ok(false),
-                (spec, slot, place) => others.push((spec, slot, place, key.clone())),
-            }
-        }
-        if !others.is_empty() {
-            Box::pin(self.load_from_peers(others)).await?;
-        }
-        for slot in local.iter().map(|loaded| loaded.slot).collect::<BTreeSet<Slot>>() {
-            self.keys.guards.insert(slot, self.path.state.locks.lock(slot, self.deadline).await?);
-        }
-        for mut loaded in local {
-            if !self.shape.overwrites {
-                self.path.load_local(&mut loaded)?;
-            }
-            self.keys.insert(KeyPlace::Local, loaded)?;
-        }
-        Ok(true)
-    }
-
-    async fn load_from_peers(&mut self, keys: Vec<(&'a NamespaceSpec, Slot, KeyPlace, Key)>) -> Result<(), Refusal> {
-        let (path, router, deadline, shape) = (self.path, self.keys.router, self.deadline, &self.shape);
-        let strong: Vec<Slot> = keys.iter().filter(|key| key.2 == KeyPlace::Strong).map(|key| key.1).collect();
-        strong::check_key_count(strong.len() + self.keys.keys.values().filter(|key| key.place == KeyPlace::Strong).count())?;
-        if shape.may_write && !shape.overwrites && self.strong_guards.is_empty() {
-            for slot in strong.into_iter().collect::<BTreeSet<Slot>>() {
-                self.strong_guards.push(path.state.strong_locks.lock(slot, deadline).await?);
-            }
-        }
-        let read = |(spec, _, place, key): (&'a NamespaceSpec, Slot, KeyPlace, Key)| async move {
-            if shape.overwrites {
-                return Ok((place, LoadedKey::missing(spec, key)));
-            }
-            match router.read_at(path, spec, place, key.clone(), deadline).await {
-                // A partitioned region can still delete a key that it knows nothing about.
-                Err(_) if shape.needs_no_state && place == KeyPlace::Unreachable => Ok((place, LoadedKey::missing(spec, key))),
-                loaded => loaded.map(|loaded| (place, loaded)),
-            }
-        };
-        let reads: Vec<_> = keys.into_iter().map(read).collect();
-        let mut reads = stream::iter(reads).buffer_unordered(CONCURRENT_LOADS);
-        while let Some((place, loaded)) = reads.try_next().await? {
-            self.keys.insert(place, loaded)?;
-        }
-        Ok(())
-    }
-
     fn attempt(&mut self, seed: u64) -> Result<Attempt, Refusal> {
-        let now_ms = self.path.now_ms();
+        let now_ms = self.fixed_now_ms.unwrap_or_else(|| self.path.now_ms());
         self.keys.now_ms = now_ms;
         let version_of = |key| self.keys.keys.get(key).map(|key| key.loaded.version(now_ms));
         if self.batch.watched.iter().any(|(key, version)| version_of(key) != Some(*version)) {
@@ -294,7 +258,7 @@ impl<'a> Execution<'a> {
         }
         let limits = self.path.limits(spec_of(self.keys.router.view, &self.batch.database.namespace)?);
         let interpreter = interpreter_for(&self.path.state.scripts)?;
-        let is_divisible = self.role == Role::Home && !self.batch.is_transaction;
+        let is_divisible = self.role.is_forwarded() && !self.batch.is_transaction;
         let mut replies = Vec::with_capacity(self.batch.commands.len());
         let mut batch = Batch::new(&mut self.keys, &interpreter, &limits, now_ms, seed);
         for arguments in &self.batch.commands {
@@ -377,7 +341,7 @@ impl<'a> Execution<'a> {
             path.unload(key.loaded);
         }
         if !remote.is_empty() {
-            Box::pin(path.apply_at_homes(&self.batch.database, remote, deadline)).await?;
+            Box::pin(path.apply_at_homes(&self.batch.database, remote, &mut self.home_locks, now_ms, deadline)).await?;
         }
         outcome.messages.into_iter().for_each(|(channel, payload)| path.publish(&self.batch.database.namespace, channel, payload));
         Ok(true)

@@ -110,7 +110,7 @@ impl RedisPath {
         let is_small = || batch.commands.iter().map(Vec::len).sum::<usize>() <= BATCH_ARGUMENTS_MAX;
         let key = shape.keys.first().filter(|_| shape.may_write && is_simple && is_small())?;
         let view = self.local.view.load();
-        let router = KeyRouter { path: self, view: &view, database: &batch.database, is_chosen: role == Role::Home };
+        let router = KeyRouter { path: self, view: &view, database: &batch.database, is_chosen: role.is_forwarded() };
         let (spec, _, place) = router.locate(key.as_bytes()).ok()?;
         let takes_turns = match place {
             KeyPlace::Local => spec.keeping == Retention::Durable,
@@ -157,7 +157,7 @@ impl RedisPath {
         for (_, queued) in group {
             let _ = queued.result.send(match &mut result {
                 Err(refusal) if is_shared && depends_on_commands(refusal) => None,
-                Ok(Executed::Declined) if is_shared && role == Role::Home => None,
+                Ok(Executed::Declined) if is_shared && role.is_forwarded() => None,
                 Ok(Executed::Ran(replies)) if is_shared => Some(Ok(Executed::Ran(replies.drain(..queued.batch.commands.len()).collect()))),
                 Ok(Executed::Ran(replies)) => Some(Ok(Executed::Ran(std::mem::take(replies)))),
                 other => Some(other.clone()),

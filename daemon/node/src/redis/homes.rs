@@ -43,15 +43,40 @@ impl RedisPath {
         node == self.local.id() || view.members.get(&node).is_some_and(|member| member.region == self.local.me.region)
     }
 
-    /// The first reachable replica in this region, on which all of the region's daemons agree. If there is none, the replica that got
+    /// Whether a replica is reachable, and no other stands in for it (C3).
+    pub(super) fn is_available(&self, node: NodeId) -> bool {
+        if node == self.local.id() {
+            !self.local.home.phase().is_away()
+        } else {
+            self.is_reachable(node) && !self.state.away.contains(node)
+        }
+    }
+
+    /// Whether this daemon may run commands on a slot of which it is the home. They wait during a hand-over (C3).
+    pub(super) fn is_serving(&self, view: &ClusterView, spec: &NamespaceSpec, slot: Slot) -> bool {
+        self.local.home.is_serving() && !self.is_home_moving(view, spec, slot)
+    }
+
+    /// The first available replica in this region, on which all of the region's daemons agree. If there is none, the replica that got
     /// the last write, or else the nearest. `None` if no replica is reachable.
     pub(super) fn home_of(&self, view: &ClusterView, spec: &NamespaceSpec, slot: Slot) -> Option<NodeId> {
         let replicas = || view.placement.eventual.read_set(slot).take(spec.replicas.into());
-        replicas().find(|node| self.is_in_region(view, *node) && self.is_reachable(*node)).or_else(|| {
-            let reachable: Vec<NodeId> = replicas().filter(|node| self.is_reachable(*node)).collect();
-            let last = self.state.recent_writes.last(slot).map(|(home, _)| home).filter(|home| reachable.contains(home));
-            last.or_else(|| self.local.mesh.rank(&reachable).first().copied())
-        })
+        for node in replicas().filter(|node| self.is_in_region(view, *node)) {
+            if self.is_available(node) {
+                return Some(node);
+            } else if node != self.local.id() && self.hands_over() {
+                // It will lack what the region does meanwhile.
+                self.state.away.insert(node);
+            }
+        }
+        let available: Vec<NodeId> = replicas().filter(|node| self.is_available(*node)).collect();
+        let last = self.state.recent_writes.last(slot).map(|(home, _)| home).filter(|home| available.contains(home));
+        last.or_else(|| self.local.mesh.rank(&available).first().copied()).or_else(|| replicas().find(|node| self.is_reachable(*node)))
+    }
+
+    /// Whether reads go to the home. In a region without a replica of its own, a read copy saves the round trip.
+    pub(super) fn reads_at_home(&self, view: &ClusterView, spec: &NamespaceSpec, slot: Slot) -> bool {
+        view.placement.eventual.read_set(slot).take(spec.replicas.into()).any(|node| self.is_in_region(view, node))
     }
 
     /// The session with which a read copy or another replica shows what this daemon has written to the slot.

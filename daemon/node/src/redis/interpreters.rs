@@ -9,21 +9,25 @@ use isochrone_redis::{Interpreter, ScriptCache};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::Instant;
 
+/// In a simulation, several nodes share a thread.
+const INTERPRETERS_MAX: usize = 8;
+
 thread_local! {
-    /// The interpreter, and the cache of the node that used it last. In a simulation, several nodes share a thread.
-    static INTERPRETER: RefCell<Option<(Arc<ScriptCache>, Rc<Interpreter>)>> = const { RefCell::new(None) };
+    /// The interpreter for each node's cache, newest first.
+    static INTERPRETERS: RefCell<Vec<(Arc<ScriptCache>, Rc<Interpreter>)>> = const { RefCell::new(Vec::new()) };
 }
 
 /// This thread's interpreter for the scripts in `cache`.
 pub(super) fn interpreter_for(cache: &Arc<ScriptCache>) -> Result<Rc<Interpreter>, Refusal> {
-    INTERPRETER.with_borrow_mut(|held| {
-        if let Some((_, interpreter)) = held.as_ref().filter(|(held, _)| Arc::ptr_eq(held, cache)) {
+    INTERPRETERS.with_borrow_mut(|held| {
+        if let Some((_, interpreter)) = held.iter().find(|(held, _)| Arc::ptr_eq(held, cache)) {
             return Ok(Rc::clone(interpreter));
         }
         let started = Instant::now();
         let interpreter = Interpreter::new(Arc::clone(cache), move || started.elapsed());
         let interpreter = Rc::new(interpreter.map_err(|error| Refusal::Internal { detail: error.to_string().into() })?);
-        *held = Some((Arc::clone(cache), Rc::clone(&interpreter)));
+        held.insert(0, (Arc::clone(cache), Rc::clone(&interpreter)));
+        held.truncate(INTERPRETERS_MAX);
         Ok(interpreter)
     })
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use isochrone_command::{RedisDatabase, Refusal};
-use isochrone_config::{Mode, NamespaceSpec};
+use isochrone_config::{Mode, NamespaceSpec, Retention};
 use isochrone_ident::{Key, NodeId, Slot};
 use isochrone_redis::{Entry, Keyspace, NotLoaded, ScanPage, ValueType};
 use isochrone_replica::Record;
@@ -61,6 +61,8 @@ impl<'a> KeyRouter<'a> {
 pub(super) enum Missing {
     Key(Key),
     Listing(ListingRequest),
+    /// A forwarded script needs a key for which this daemon was not chosen.
+    OtherHome,
     /// The key cannot be read.
     Failed(Refusal),
 }
@@ -84,6 +86,8 @@ pub(super) struct BatchKeys<'a> {
     pub(super) listings: BTreeMap<ListingRequest, Listing>,
     pub(super) missing: Option<Missing>,
     pub(super) now_ms: i64,
+    /// Whether this daemon stands in for a home in another region. It does not know the homes of undeclared keys there.
+    pub(super) is_stand_in: bool,
     loaded_bytes: usize,
 }
 
@@ -96,6 +100,7 @@ impl<'a> BatchKeys<'a> {
             listings: BTreeMap::new(),
             missing: None,
             now_ms: 0,
+            is_stand_in: false,
             loaded_bytes: 0,
         }
     }
@@ -115,17 +120,23 @@ impl<'a> BatchKeys<'a> {
 
     /// Unloads the local keys and releases their locks. Their entries must match their records.
     pub(super) fn release_local(&mut self) {
-        for (_, key) in self.keys.extract_if(.., |_, key| key.place == KeyPlace::Local) {
+        self.unload(KeyPlace::Local);
+        self.guards.clear();
+    }
+
+    pub(super) fn unload(&mut self, place: KeyPlace) {
+        for (_, key) in self.keys.extract_if(.., |_, key| key.place == place) {
             self.loaded_bytes -= key.bytes;
             self.router.path.unload(key.loaded);
         }
-        self.guards.clear();
     }
 
     fn load_now(&mut self, key: &[u8]) -> Result<(), Missing> {
         let key = Key::from_slice(key).map_err(|error| Missing::Failed(Refusal::Internal { detail: error.to_string().into() }))?;
-        let (spec, slot, place) = self.router.locate(key.as_bytes()).map_err(Missing::Failed)?;
-        if place != KeyPlace::Local {
+        let (spec, slot, place) = KeyRouter { is_chosen: false, ..self.router }.locate(key.as_bytes()).map_err(Missing::Failed)?;
+        if self.router.is_chosen && place != KeyPlace::Strong && (self.is_stand_in || place != KeyPlace::Local) {
+            return Err(Missing::OtherHome);
+        } else if place != KeyPlace::Local || !self.router.path.is_serving(self.router.view, spec, slot) {
             return Err(Missing::Key(key));
         }
         if !self.guards.contains_key(&slot) {
@@ -168,6 +179,14 @@ impl Keyspace for BatchKeys<'_> {
             self.missing = Some(missing);
         }
         self.keys.get_mut(key).map(|key| &mut key.loaded.entry).ok_or(NotLoaded)
+    }
+
+    fn may_have_lost(&self, key: &[u8]) -> bool {
+        self.keys.get(key).is_some_and(|key| match key.place {
+            // Its home decides.
+            KeyPlace::Remote(_) => key.loaded.spec.keeping == Retention::Evictable && self.router.path.local.has_cache_rules(),
+            _ => key.loaded.may_have_lost(),
+        })
     }
 
     fn scan(&mut self, prefix: &[u8], cursor: u64, count: usize, _: i64) -> Result<ScanPage, NotLoaded> {

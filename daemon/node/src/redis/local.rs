@@ -6,7 +6,9 @@ use isochrone_command::{KeyVersion, Level, RedisDatabase, Refusal};
 use isochrone_config::{Mode, NamespaceSpec, Retention};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, SLOTS, Slot, Version, WallMicros};
 use isochrone_redis::{Batch, Command, Effect, Entry, Keyspace, NotLoaded, Reply, ScanPage};
+use isochrone_replica::internal::{Received, delete, disown, disownable_through, edit};
 use isochrone_replica::{EditStamp, Record, RedisObject};
+use isochrone_store::internal::ReplicaStore;
 use isochrone_store::{CachedWrite, Durability, Placed, Write, WriteSet};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
@@ -53,11 +55,18 @@ pub(super) struct LoadedKey<'a> {
     /// The record, without what a flush has removed.
     pub(super) record: Option<Record>,
     pub(super) entry: Option<Entry>,
+    /// Set if it was read from this daemon's store, and has other replicas: the time up to which its writes may have been lost here (C1).
+    lost_through: Option<Hlc>,
 }
 
 impl<'a> LoadedKey<'a> {
     pub(super) fn missing(spec: &'a NamespaceSpec, key: Key) -> Self {
-        Self { spec, slot: ClusterView::slot(&spec.name, key.as_bytes()), key, stored: None, record: None, entry: None }
+        Self { spec, slot: ClusterView::slot(&spec.name, key.as_bytes()), key, stored: None, record: None, entry: None, lost_through: None }
+    }
+
+    /// Whether other replicas may have contents that this one has lost.
+    pub(super) fn may_have_lost(&self) -> bool {
+        self.lost_through.is_some_and(|through| through > Hlc::ZERO && disownable_through(self.record.as_ref(), through).is_some())
     }
 
     /// Changes with every write of the key, and when it expires.
@@ -68,11 +77,15 @@ impl<'a> LoadedKey<'a> {
 }
 
 /// The keyspace of a command with at most one key.
-struct SingleKey<'a>(Option<(&'a [u8], &'a mut Option<Entry>)>);
+struct SingleKey<'a, 'b>(Option<&'a mut LoadedKey<'b>>);
 
-impl Keyspace for SingleKey<'_> {
+impl Keyspace for SingleKey<'_, '_> {
     fn entry(&mut self, key: &[u8]) -> Result<&mut Option<Entry>, NotLoaded> {
-        self.0.as_mut().filter(|(loaded, _)| *loaded == key).map(|(_, entry)| &mut **entry).ok_or(NotLoaded)
+        self.0.as_mut().filter(|loaded| loaded.key.as_bytes() == key).map(|loaded| &mut loaded.entry).ok_or(NotLoaded)
+    }
+
+    fn may_have_lost(&self, _: &[u8]) -> bool {
+        self.0.as_ref().is_some_and(|loaded| loaded.may_have_lost())
     }
 
     fn scan(&mut self, _: &[u8], _: u64, _: usize, _: i64) -> Result<ScanPage, NotLoaded> {
@@ -104,7 +117,7 @@ impl RedisPath {
         }
         let spec = view.namespace(key.map_or(&database.namespace, |key| database.namespace_of(key)))?;
         let (interpreter, limits) = (interpreter_for(&self.state.scripts).ok()?, self.limits(spec));
-        let run = |keyspace: &mut SingleKey<'_>, now_ms| {
+        let run = |keyspace: &mut SingleKey<'_, '_>, now_ms| {
             let mut batch = Batch::new(keyspace, &interpreter, &limits, now_ms, self.state.seed());
             let reply = batch.run_resolved(command, arguments).ok()?;
             Some((reply, batch.commit().effects))
@@ -114,16 +127,19 @@ impl RedisPath {
         };
         let mut loaded = LoadedKey::missing(spec, Key::from_slice(key).ok()?);
         let needs_sync = command.may_write() && spec.keeping == Retention::Durable;
-        if spec.mode == Mode::Strong || needs_sync || self.home_of(&view, spec, loaded.slot) != Some(self.local.id()) {
+        if spec.mode == Mode::Strong || needs_sync {
             return None;
         }
         let _guard = self.state.locks.0[loaded.slot.index()].try_lock().ok()?;
+        if !self.is_serving(&view, spec, loaded.slot) || self.home_of(&view, spec, loaded.slot) != Some(self.local.id()) {
+            return None;
+        }
         if !command.overwrites(arguments) {
             self.load_local(&mut loaded).ok()?;
         }
         let now = self.local.now();
         let now_ms = now.millis().cast_signed();
-        let (reply, effects) = run(&mut SingleKey(Some((key, &mut loaded.entry))), now_ms)?;
+        let (reply, effects) = run(&mut SingleKey(Some(&mut loaded)), now_ms)?;
         if effects.iter().any(|(_, effect)| *effect != Effect::Expired) {
             self.writes.check_writable(&view, now).ok()?;
             let first = self.local.stamps.issue(now);
@@ -147,6 +163,15 @@ impl RedisPath {
 
     /// Reads a key from the local store. The caller holds the lock of its slot.
     pub(super) fn load_local(&self, loaded: &mut LoadedKey<'_>) -> Result<(), Refusal> {
+        self.load_record(loaded, self.read_local(loaded)?);
+        if self.local.has_cache_rules() && self.local.view.load().members.len() > 1 {
+            let is_evictable = loaded.spec.keeping == Retention::Evictable;
+            loaded.lost_through = Some(if is_evictable { self.store.lost_through(loaded.slot) } else { Hlc::ZERO });
+        }
+        Ok(())
+    }
+
+    pub(super) fn read_local(&self, loaded: &LoadedKey<'_>) -> Result<Option<Record>, Refusal> {
         if let Some(max_ms) = loaded.spec.max_staleness.map(isochrone_config::Span::as_millis) {
             let age_ms = self.watermarks.age_ms().unwrap_or(u64::MAX);
             if age_ms > max_ms {
@@ -154,8 +179,7 @@ impl RedisPath {
             }
         }
         let record = self.store.get_uncontended(loaded.slot, &loaded.spec.name, loaded.key.as_bytes());
-        self.load_record(loaded, record.map_err(|error| Refusal::Internal { detail: error.to_string().into() })?);
-        Ok(())
+        record.map_err(|error| Refusal::Internal { detail: error.to_string().into() })
     }
 
     pub(super) fn load_record(&self, loaded: &mut LoadedKey<'_>, record: Option<Record>) {
@@ -187,7 +211,7 @@ impl RedisPath {
         let bytes_before = loaded.record.as_ref().map_or(0, Record::bytes);
         for effect in effects.chain(cap).filter(|effect| *effect != Effect::Expired) {
             let version = version.take().unwrap_or_else(|| self.local.stamps.issue_untracked(now));
-            loaded.record = records::apply(loaded.record.take(), effect, &EditStamp { version, now, stable, settled });
+            loaded.record = self.record_after(loaded, effect, &EditStamp { version, now, stable, settled });
         }
         // Removed elements stay until they are settled, which a partition delays.
         let bytes = loaded.record.as_ref().and_then(Record::as_object).map_or(0, RedisObject::bytes);
@@ -196,6 +220,30 @@ impl RedisPath {
             return Err(Refusal::TooMany { what, max: self.local.options.typed.bytes as u64 });
         }
         Ok(())
+    }
+
+    /// Takes the key's record, and returns it after an effect.
+    fn record_after(&self, loaded: &mut LoadedKey<'_>, effect: Effect, stamp: &EditStamp) -> Option<Record> {
+        let held = loaded.record.take();
+        let has_bug = |bug| self.local.options.has_planted_bug(bug);
+        match (effect, loaded.lost_through) {
+            (Effect::Replace(entry), _) => Some(Record::live(stamp.version, records::live_of(&entry))),
+            (Effect::Delete, Some(lost)) if !has_bug(Mutation::DeleteUnseen) => Some(delete(held, stamp, lost, || self.received(loaded))),
+            (Effect::Delete, _) => Some(Record::tombstone(stamp.version)),
+            (Effect::Disown, Some(lost)) if !has_bug(Mutation::NoDisowning) => disown(held.as_ref(), stamp, lost).or(held),
+            (effect, lost) => match (records::edit_of(effect), lost) {
+                (Some(change), Some(lost)) if !has_bug(Mutation::ForgetDeadline) => Some(edit(held, change, stamp, lost)),
+                (Some(change), _) => Some(Record::edited(held, change, stamp)),
+                (None, _) => held,
+            },
+        }
+    }
+
+    fn received(&self, loaded: &LoadedKey<'_>) -> Received {
+        let view = self.local.view.load();
+        let replicas = view.write_receivers(&loaded.spec.name, loaded.slot);
+        let from_replicas = replicas.map(|node| (node, self.revalidation.received_from(node))).collect();
+        Received { from_all: self.watermarks.complete_through(), from_replicas }
     }
 
     /// Stores an evictable key's record without waiting, if the write-back cache accepts it. That settles `issued`.

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use isochrone_ident::{Hlc, Key, Namespace, Version};
+use isochrone_replica::Record;
 use serde::{Deserialize, Serialize};
 
 /// The time of the latest flush of each namespace.
@@ -18,6 +19,53 @@ pub(super) enum RedisRequest {
     Cursor(u64),
     /// Waits until `count` other replicas have the receiver's writes. The response is the number that do.
     Wait { ns: Namespace, count: u32, timeout_ms: u32 },
+    /// Locks keys at their home until the call's deadline (C6). The response is a [`LockOutcome`]. This variant and the later ones exist
+    /// since cluster format 4.
+    Lock(LockRequest),
+    /// Runs commands under these locks, as of `now_ms`, and releases the locks. The response is a [`ForwardedOutcome`].
+    Commit { locks: u64, now_ms: i64, batch: ForwardedBatch },
+    /// Releases these locks.
+    Unlock(u64),
+    /// A step of a hand-over (C3).
+    HandOver(HandOverStep),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct LockRequest {
+    /// Identifies the sender's locks. Another request with the same number adds to them.
+    pub(super) locks: u64,
+    pub(super) ns: Namespace,
+    /// In the order of their slots.
+    pub(super) keys: Vec<Key>,
+    /// Whether the receiver waits for a lock that is held.
+    pub(super) may_wait: bool,
+    pub(super) wants_records: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum LockOutcome {
+    /// The records of as many of the first keys as fit, if they were requested.
+    Locked(Vec<Option<Record>>),
+    /// The sender must release its locks, and try again.
+    Busy,
+    /// Another replica stands in for the receiver.
+    Away,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) enum HandOverStep {
+    /// The response is the latest timestamp that the receiver has issued or seen.
+    Clock,
+    /// The receiver responds once it has the writes that the members it can reach have made so far.
+    CatchUp,
+    /// The sender is no home any more. The receiver responds once its batches in flight have finished.
+    Leave,
+    /// The same, if the sender is a home again. The response lists the daemons to which the receiver has recently forwarded writes.
+    Return,
+    /// The sender has used another replica in place of the receiver. The response says whether it may stop without waiting for `Return`.
+    Recall,
+    /// The receiver responds once it has applied this many council decisions, and has finished the batches that it routed before.
+    Switch(u64),
 }
 
 /// Commands for the home of their keys, or for the owner of a contended strong key.
@@ -45,6 +93,10 @@ pub(super) enum ForwardedOutcome {
     Failed(Bytes),
     /// Nothing was run, and the sender should run the commands itself.
     Declined,
+    /// Nothing was run, because a hand-over is in progress. The sender should try again. Since cluster format 4.
+    Busy,
+    /// Nothing was run, because another replica stands in for the receiver. Since cluster format 4.
+    Away,
 }
 
 /// A message on the stream of published messages.

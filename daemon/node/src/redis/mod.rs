@@ -9,18 +9,24 @@
 //!                      └──────────────────────────────┘             other keys as commands for their homes
 //! ```
 //!
-//! The *home* of an eventual key is the replica that runs all of a region's commands on it, one at a time (R3).
+//! The *home* of an eventual key is the replica that runs all of a region's commands on it, one at a time (R3). Keys at other
+//! homes are locked there before they are loaded (C6).
 
 mod dispatch;
 mod execution;
 mod flush;
+mod forwarding;
 mod groups;
+mod hand_over;
+mod home_locks;
 mod homes;
 mod interpreters;
 mod keyspace;
 mod listing;
+mod loading;
 mod local;
 mod messages;
+mod moved_homes;
 #[cfg(test)]
 mod pinned;
 mod publish;
@@ -33,11 +39,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use bytes::Bytes;
 use isochrone_command::{Channels, RedisDatabase, Refusal};
 use isochrone_config::{ByteSize, NamespaceSpec};
 use isochrone_gossip::{Call, CallError, PeerBytes};
 use isochrone_ident::{Key, Namespace, NodeId};
+use isochrone_placement::Placement;
 use isochrone_redis::{Limits, ScriptCache};
 use isochrone_replica::Session;
 use isochrone_store::Store;
@@ -45,7 +53,10 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 pub(crate) use self::flush::spread_flushes;
+use self::forwarding::UnderLocks;
 use self::groups::KeyQueues;
+use self::hand_over::AwayHomes;
+use self::home_locks::GrantedLocks;
 use self::homes::RecentWrites;
 use self::listing::ScanCursors;
 use self::local::SlotLocks;
@@ -57,6 +68,7 @@ use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::log::OperationLog;
 use crate::eventual::read::ReadPath;
+use crate::eventual::revalidation::Revalidation;
 use crate::eventual::write::WritePath;
 use crate::strong::path::StrongPath;
 use crate::upgrade::FormatGate;
@@ -67,6 +79,7 @@ use crate::wire::error::ExchangeError;
 const BATCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a daemon that has not heard of cluster format 3 waits for the other members to report it.
 const FORMAT_WAIT: Duration = Duration::from_secs(1);
+const REACHABILITY_POLL: Duration = Duration::from_millis(100);
 const SCRIPT_CACHE_BYTES: usize = 16 << 20;
 /// A collection is stored, repaired and backed up as one record.
 const ELEMENTS_MAX: usize = 100_000;
@@ -79,6 +92,7 @@ pub(crate) struct RedisPath {
     pub(crate) reads: Arc<ReadPath>,
     pub(crate) writes: Arc<WritePath>,
     pub(crate) strong_path: Arc<StrongPath>,
+    pub(crate) revalidation: Arc<Revalidation>,
     pub(crate) formats: Arc<FormatGate>,
     pub(crate) store: Store,
     pub(crate) state: RedisState,
@@ -92,6 +106,10 @@ pub(crate) struct RedisState {
     locks: SlotLocks,
     /// Keeps this daemon's writes of a strong key from failing each other's conditions.
     strong_locks: SlotLocks,
+    granted: GrantedLocks,
+    away: AwayHomes,
+    /// The latest placement whose moved homes have taken over.
+    handed_over: ArcSwap<Placement>,
     queues: KeyQueues,
     views: CollectionViews,
     recent_writes: RecentWrites,
@@ -106,12 +124,15 @@ pub(crate) struct RedisState {
 }
 
 impl RedisState {
-    pub(crate) fn new(seed: u64, store: &Store) -> Self {
+    pub(crate) fn new(seed: u64, store: &Store, placement: Arc<Placement>) -> Self {
         Self {
             channels: Channels::default(),
             scripts: Arc::new(ScriptCache::new(SCRIPT_CACHE_BYTES)),
             locks: SlotLocks::default(),
             strong_locks: SlotLocks::default(),
+            granted: GrantedLocks::default(),
+            away: AwayHomes::default(),
+            handed_over: ArcSwap::new(placement),
             queues: KeyQueues::default(),
             views: CollectionViews::new(usize::try_from(store.memory_bytes_max() / 2).unwrap_or(usize::MAX)),
             recent_writes: RecentWrites::default(),
@@ -170,10 +191,33 @@ impl RedisPath {
         wire::read(&self.local.mesh.ask(peer, call).await?).map_err(|error| CallError::Refused(error.to_string()))
     }
 
+    /// Like [`Self::call`], for a request that changes no key. It gives up once the peer is unreachable.
+    async fn call_while_reachable<T: DeserializeOwned>(&self, peer: NodeId, request: &RedisRequest, deadline: Instant) -> Option<T> {
+        let unreachable = async {
+            while self.is_reachable(peer) {
+                tokio::time::sleep(REACHABILITY_POLL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            response = self.call(peer, request, deadline) => response.ok(),
+            () = unreachable => None,
+        }
+    }
+
     /// Serves [`wire::REDIS`].
-    pub(crate) async fn serve(self: &Arc<Self>, body: &PeerBytes, deadline: Instant) -> Result<Bytes, ExchangeError> {
+    pub(crate) async fn serve(self: &Arc<Self>, from: NodeId, body: &PeerBytes, deadline: Instant) -> Result<Bytes, ExchangeError> {
         Ok(match wire::read(body)? {
-            RedisRequest::Run(batch) => wire::encode(&self.run_forwarded(batch, deadline).await),
+            RedisRequest::Run(batch) => wire::encode(&self.run_forwarded(from, batch, None, deadline).await),
+            RedisRequest::Lock(request) => wire::encode(&self.grant_locks(from, request, deadline).await),
+            RedisRequest::Commit { locks, now_ms, batch } => {
+                wire::encode(&self.run_forwarded(from, batch, Some(UnderLocks { locks, now_ms }), deadline).await)
+            }
+            RedisRequest::Unlock(locks) => {
+                self.state.granted.take(from, locks);
+                Bytes::new()
+            }
+            RedisRequest::HandOver(step) => self.serve_hand_over(from, step, deadline).await,
             RedisRequest::Flushes(flushes) => wire::encode(&self.record_flushes(&flushes).await?),
             RedisRequest::Cursor(cursor) => wire::encode(&isochrone_ident::lock(&self.state.cursors).position(cursor)),
             RedisRequest::Wait { ns, count, timeout_ms } => {

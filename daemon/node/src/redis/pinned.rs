@@ -3,13 +3,14 @@
 use isochrone_ident::Key;
 use isochrone_pins::MessagePins;
 
-use super::messages::{FlushTimes, ForwardedOutcome, PublishedMessage, RedisRequest};
+use super::messages::{FlushTimes, ForwardedOutcome, LockOutcome, PublishedMessage, RedisRequest};
 
 #[test]
 fn m3_messages_keep_their_bytes() {
     MessagePins::default()
         .message::<RedisRequest>("request", [])
         .message::<ForwardedOutcome>("forwarded-outcome", [])
+        .message::<LockOutcome>("lock-outcome", [])
         .message::<FlushTimes>("flush-times", [])
         .message::<Option<Key>>("cursor-position", [])
         .message::<PublishedMessage>("published-message", [])

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use isochrone_config::NamespaceSpec;
-use isochrone_ident::{Version, WallMicros};
+use isochrone_ident::WallMicros;
 use isochrone_redis::{Amount, Effect, Entry, Value, ValueType};
-use isochrone_replica::{Addend, CollectionKind, Edit, EditStamp, Live, Record, State};
+use isochrone_replica::{Addend, CollectionKind, Edit, Live, Record, State};
 
 fn millis_of(deadline: Option<WallMicros>) -> Option<i64> {
     deadline.map(|deadline| deadline.millis().cast_signed())
@@ -95,23 +95,14 @@ pub(super) const fn is_plain(effect: &Effect) -> bool {
     matches!(effect, Effect::Replace(_) | Effect::Delete)
 }
 
-/// The plain record of an effect that [is plain](is_plain).
-pub(super) fn plain_record(effect: &Effect, version: Version) -> Record {
-    match effect {
-        Effect::Replace(entry) => Record::live(version, live_of(entry)),
-        _ => Record::tombstone(version),
-    }
-}
-
-/// The record after an effect.
-pub(super) fn apply(held: Option<Record>, effect: Effect, stamp: &EditStamp) -> Option<Record> {
+/// The edit for an effect on part of a key.
+pub(super) fn edit_of(effect: Effect) -> Option<Edit> {
     use CollectionKind::{Hash, Set, SortedSet};
     let addend = |by| match by {
         Amount::Integer(by) => Addend::Integer(by),
         Amount::Float(by) => Addend::Float(by),
     };
-    let edit = match effect {
-        Effect::Replace(_) | Effect::Delete => return Some(plain_record(&effect, stamp.version)),
+    Some(match effect {
         Effect::SetExpiry(at_ms) => Edit::Expire(deadline_of(at_ms)),
         Effect::Increment { by, result } => Edit::Increment(addend(by), result),
         Effect::SetField { field, value } => Edit::Set(Hash, field, value),
@@ -120,10 +111,8 @@ pub(super) fn apply(held: Option<Record>, effect: Effect, stamp: &EditStamp) -> 
         Effect::SetScore { member, score } => Edit::Set(SortedSet, member, score_text(score)),
         Effect::IncrementScore { member, by, result } => Edit::IncrementElement(SortedSet, member, Addend::Float(by), score_text(result)),
         Effect::Remove(name) => Edit::Remove(name),
-        // The next edit discards an expired key by itself.
-        _ => return held,
-    };
-    Some(Record::edited(held, edit, stamp))
+        _ => return None,
+    })
 }
 
 /// Commands that have the same effects at the key's home. `value_type` is the key's type before the effects.
@@ -152,6 +141,8 @@ pub(super) fn commands_for(key: &[u8], mut value_type: Option<ValueType>, effect
                 expires_at_ms.into_iter().for_each(|at_ms| push("pexpireat", vec![number(at_ms)]));
             }
             Effect::Delete => push("del", Vec::new()),
+            // It removes nothing, and has this effect on a key of any type.
+            Effect::Disown => push("spop", vec![number(0)]),
             Effect::SetExpiry(None) => push("persist", Vec::new()),
             Effect::SetExpiry(Some(at_ms)) => push("pexpireat", vec![number(at_ms)]),
             Effect::Increment { by: Amount::Integer(by), .. } => push("incrby", vec![number(by)]),

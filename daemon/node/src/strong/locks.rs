@@ -12,8 +12,9 @@ use isochrone_command::{Level, LockAcquire, LockHeld, LockName, LockRead, LockRe
 use isochrone_ident::{Key, lock};
 use isochrone_placement::slot_of;
 use isochrone_quorum::{
-    Envelope, Failure, FailureReason, Grant, Holder, KeyName, LockRequest, NotGranted, Party, Proposal, ProposalKind, Registers, Revision,
-    SessionId, Token, View as _, abandon, acquire_on_time, evict_when_silent, lock_register, release, renew,
+    Act, Change, Envelope, Expect, Failure, FailureReason, Grant, Holder, KeyName, LockAct, LockRequest, NotGranted, Party, Proposal,
+    ProposalKind, Registers, Revision, SessionId, Token, View as _, abandon, acquire_on_time, evict_when_silent, lock_register, release,
+    renew,
 };
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -71,8 +72,8 @@ fn session_of(name: &LockName, lease: &str) -> Option<SessionId> {
     (*lease_of(name, session) == *lease).then_some(session)
 }
 
-fn register_of(name: &LockName) -> Result<KeyName, Refusal> {
-    let key = Key::new(name.as_str().as_bytes().to_vec());
+fn register_of(name: &str) -> Result<KeyName, Refusal> {
+    let key = Key::new(name.as_bytes().to_vec());
     key.map(lock_register).map_err(|error| Refusal::Internal { detail: Cow::Owned(error.to_string()) })
 }
 
@@ -122,7 +123,7 @@ impl StrongPath {
             None => (SessionId(self.draw_near(|id| SessionId(id).register())), ANONYMOUS_WINDOW),
         };
         Ok(LockRequest {
-            lock: register_of(&command.name)?,
+            lock: register_of(command.name.as_str())?,
             party: Party { session, owner: Arc::clone(&command.owner), ttl_micros: micros(command.ttl) },
             wait_micros: micros(command.wait),
             until: self.local.now().plus_millis(millis(window)),
@@ -135,7 +136,7 @@ impl StrongPath {
         self.check_strong_write()?;
         let lost = || Refusal::LeaseLost { name: command.name.clone().into() };
         let session = session_of(&command.name, &command.lease).ok_or_else(lost)?;
-        let register = register_of(&command.name)?;
+        let register = register_of(command.name.as_str())?;
         let lease = (session, micros(command.ttl));
         let renewed = renew(&**self, &self.lock_options(), &register, lease, command.above).await;
         metrics::counter!("isochrone_locks_total", "op" => "renew", "how" => if matches!(renewed, Ok(Some(_))) { "granted" } else { "refused" })
@@ -150,7 +151,7 @@ impl StrongPath {
         self.check_strong_write()?;
         let lost = || Refusal::LeaseLost { name: command.name.clone().into() };
         let session = session_of(&command.name, &command.lease).ok_or_else(lost)?;
-        let released = release(self, &self.lock_options(), &register_of(&command.name)?, session).await;
+        let released = release(self, &self.lock_options(), &register_of(command.name.as_str())?, session).await;
         if released == Ok(true)
             && let Some(watching) = lock(&self.strong.watched.0).remove(&session)
         {
@@ -163,7 +164,7 @@ impl StrongPath {
 
     /// Reports who holds a lock.
     pub(crate) async fn read_lock(self: &Arc<Self>, command: LockRead) -> Result<LockState, Refusal> {
-        let register = register_of(&command.name)?;
+        let register = register_of(command.name.as_str())?;
         let Some(held) = self.read_register(&register, command.deadline).await? else { return Ok(LockState::Free(self.lock_receipt())) };
         let Some(lock) = held.lock() else { return Ok(LockState::Free(self.lock_receipt())) };
         let Holder { party, token, .. } = &lock.holder;
@@ -179,11 +180,25 @@ impl StrongPath {
         }))
     }
 
-    /// The token of a lock's holder, or `None` if the lock is free.
-    pub(super) async fn holder_of(&self, lock: &str, deadline: Instant) -> Result<Option<Token>, Refusal> {
-        let name = LockName::new(lock).map_err(|error| Refusal::Internal { detail: Cow::Owned(error.to_string()) })?;
-        let held = self.read_register(&register_of(&name)?, deadline).await?;
-        Ok(held.as_deref().and_then(Envelope::lock).map(|lock| lock.holder.token))
+    /// The token of a lock's holder and the lock's revision, or `None` if the lock is free.
+    pub(super) async fn holder_of(&self, lock: &str, deadline: Instant) -> Result<Option<(Token, Revision)>, Refusal> {
+        let held = self.read_register(&register_of(lock)?, deadline).await?;
+        Ok(held.and_then(|held| Some((held.lock()?.holder.token, held.revision))))
+    }
+
+    /// Tries to give a lock a revision of at least `revision`, without changing its holder or queue (L5).
+    pub(super) async fn rewrite_lock(&self, name: &str, revision: u64, deadline: Instant) -> Result<(), Refusal> {
+        // A revision is at least the counter of its ballot.
+        lock(&self.strong.proposer).exceed_counter(revision);
+        // It cancels a request that was never made, which every release can apply.
+        let unused = self.strong.internal_request_id();
+        let act = Act::Lock(LockAct::Leave { session: SessionId(unused.nonce), ended: Vec::new(), forgo: Some(unused) });
+        let change = Change { id: self.strong.internal_request_id(), expect: Expect::Anything, fence: None, act };
+        let register = register_of(name)?;
+        let slot = slot_of(&register.namespace, register.key.as_bytes());
+        let proposal = Proposal { handed_over: true, ..Proposal::from(ProposalKind::Change(change)) };
+        self.strong.propose(slot, register, proposal, deadline.min(Instant::now() + self.strong.deadline())).await;
+        Ok(())
     }
 
     async fn read_register(&self, key: &KeyName, deadline: Instant) -> Result<Option<Arc<Envelope>>, Refusal> {

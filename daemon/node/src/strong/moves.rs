@@ -162,8 +162,14 @@ async fn drive_epoch(context: &StrongPath) {
         }
         let configurations = context.strong.configurations.load_full();
         let waiting = configurations.joint().filter(|configuration| configuration.phase == joint && !begun.contains(&configuration.slot));
-        let room = context.local.options.strong.move_slots.saturating_sub(running.len());
-        for configuration in waiting.take(room).cloned().collect::<Vec<_>>() {
+        let options = &context.local.options.strong;
+        for configuration in waiting.cloned().collect::<Vec<_>>() {
+            // An empty slot costs a few small messages, so only the send queue limits how many move at once.
+            let is_replica = context.local.view.load().placement.strong.read_set(configuration.slot).any(|node| node == context.local.id());
+            let is_empty = is_replica && context.strong.store.slot_totals(configuration.slot).bytes == 0;
+            if running.len() >= options.move_slots.max(if is_empty { options.channel_queue / 4 } else { 0 }) {
+                continue;
+            }
             begun.insert(configuration.slot);
             running.push(move_one(context, configuration));
         }

@@ -52,11 +52,27 @@ impl StrongPath {
         ttl_origin: Option<WallMicros>,
     ) -> Result<TransactionDone, Refusal> {
         self.check_strong_write()?;
+        let Some(mut shown) = self.check_fence(command.fence.clone(), command.idempotency_key.is_some(), command.deadline).await? else {
+            return self.transact_fenced(command, None, ttl_origin).await;
+        };
+        loop {
+            match self.transact_fenced(command.clone(), Some(&shown), ttl_origin).await {
+                Err(refusal) => shown = Box::pin(self.lift_fence(shown, refusal, command.deadline)).await?,
+                done => return done,
+            }
+        }
+    }
+
+    async fn transact_fenced(
+        self: &Arc<Self>,
+        command: TransactionCommand,
+        shown: Option<&CheckedFence>,
+        ttl_origin: Option<WallMicros>,
+    ) -> Result<TransactionDone, Refusal> {
         let mut session = self.sessions.session_of(command.session.as_ref().map(isochrone_command::SessionToken::as_str))?;
         let began = Instant::now();
         let deadline = command.deadline;
-        let shown = self.check_fence(command.fence.clone(), command.idempotency_key.is_some(), deadline).await?;
-        let request = self.transaction_request(command, shown.as_ref().map(CheckedFence::fence), ttl_origin, deadline);
+        let request = self.transaction_request(command, shown.map(CheckedFence::fence), ttl_origin, deadline);
         if places_intents(&request) {
             // The record and the intents need space, even if the transaction only deletes.
             self.check_strong_room()?;
@@ -71,9 +87,9 @@ impl StrongPath {
         };
         metrics::counter!("isochrone_transactions_total", "how" => how).increment(1);
         metrics::histogram!("isochrone_transactions_seconds").record(began.elapsed().as_secs_f64());
-        let committed = ended.map_err(|failure| self.refusal_of_transaction(failure, shown.as_ref()))?;
+        let committed = ended.map_err(|failure| self.refusal_of_transaction(failure, shown))?;
         // If nothing was written, no register has checked the token.
-        if let Some(stale) = shown.as_ref().and_then(CheckedFence::stale).filter(|_| !committed.is_repeat) {
+        if let Some(stale) = shown.and_then(CheckedFence::stale).filter(|_| !committed.is_repeat) {
             return Err(stale);
         }
         session.note_strong(Hlc::at(self.local.now()));

@@ -116,13 +116,27 @@ impl StrongPath {
         if matches!(command.op, WriteOp::Put { .. }) {
             self.check_strong_room()?;
         }
+        let mut shown = self.check_fence(command.preconditions.fence.clone(), command.idempotency_key.is_some(), command.deadline).await?;
+        loop {
+            match (self.write_register(&command, shown.as_ref(), ttl_origin).await, shown) {
+                (Err(refusal), Some(fence)) => shown = Some(Box::pin(self.lift_fence(fence, refusal, command.deadline)).await?),
+                (result, _) => return result,
+            }
+        }
+    }
+
+    async fn write_register(
+        &self,
+        command: &WriteCommand,
+        shown: Option<&CheckedFence>,
+        ttl_origin: Option<WallMicros>,
+    ) -> Result<Written, Refusal> {
         let mut session = self.sessions.session_of(command.session.as_ref().map(isochrone_command::SessionToken::as_str))?;
         let (began, since) = (Instant::now(), self.local.now());
         let key = KeyName { namespace: command.ns.clone(), key: command.key.clone() };
         let bytes = if let WriteOp::Put { value, .. } = &command.op { value.len() } else { 0 };
         let deadline = command.deadline.min(began + self.strong.deadline_for(&key, bytes));
-        let shown = self.check_fence(command.preconditions.fence.clone(), command.idempotency_key.is_some(), deadline).await?;
-        let change = self.change(&command, shown.as_ref().map(CheckedFence::fence), ttl_origin, deadline);
+        let change = self.change(command, shown.map(CheckedFence::fence), ttl_origin, deadline);
         let (written, is_repeat, until) = (value_of(&change.act), command.idempotency_key.is_some(), change.id.until);
         let proposal = Proposal { is_repeat, ..Proposal::from(ProposalKind::Change(change)) };
         let finished = self.operate_clearing_intents(key.clone(), proposal, deadline).await;
@@ -135,7 +149,7 @@ impl StrongPath {
                 max: self.local.options.strong.ring as u64,
                 retry_after: self.strong.ring_retry_after(&key, until),
             }),
-            Outcome::Written(Verdict::Refused(refusal)) => Err(self.refusal_of_register(&refusal, shown.as_ref())),
+            Outcome::Written(Verdict::Refused(refusal)) => Err(self.refusal_of_register(&refusal, shown)),
             Outcome::Read(_) => return Err(Refusal::Internal { detail: "a write returned the result of a read".into() }),
         };
         session.note_strong(Hlc::at(self.local.now()));

@@ -3,7 +3,7 @@
 //! ```text
 //!   bootstrap, `upgrade finish`, another member --> stage (a fact in the store) --> patches in the write-ahead log
 //!                                                                               --> idempotency key scope (`retries`)
-//!                                                                               --> Redis commands
+//!                                                                               --> Redis commands, and the C rules
 //! ```
 //!
 //! The stage is not in the council's log, because an older daemon could not apply a command that it does not know.
@@ -26,7 +26,7 @@ use isochrone_store::{Durability, FactKey, Store, WriteError, WriteSet};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::retries::IdempotentRequest;
-use self::stage::{FORMAT_MAX, PATCHES_AND_SCOPED_KEYS, REDIS_OBJECTS, UpgradeStage};
+use self::stage::{CACHE_RULES, FORMAT_MAX, PATCHES_AND_SCOPED_KEYS, REDIS_OBJECTS, UpgradeStage};
 use crate::cluster::identity::{self, IdentityError};
 use crate::options::NodeOptions;
 use crate::wire::{self, NO_SERVICE};
@@ -77,6 +77,7 @@ pub(crate) struct FormatGate {
     stage: std::sync::Mutex<UpgradeStage>,
     /// Follows `stage`, for the fast path.
     allows_redis: AtomicBool,
+    pub(crate) allows_cache_rules: Arc<AtomicBool>,
     /// Held while the stage is written to disk.
     raising: tokio::sync::Mutex<()>,
     deadline: Duration,
@@ -98,6 +99,7 @@ impl FormatGate {
             wall: Arc::clone(wall),
             started: wall(),
             allows_redis: AtomicBool::new(stage.format >= REDIS_OBJECTS),
+            allows_cache_rules: Arc::new(AtomicBool::new(stage.format >= CACHE_RULES)),
             stage: stage.into(),
             raising: tokio::sync::Mutex::default(),
             deadline: options.propose_deadline,
@@ -124,6 +126,7 @@ impl FormatGate {
             self.store.commit(WriteSet { facts, durability: Durability::AtOnce, ..WriteSet::default() }).await?;
             activate_stage(&self.store, stage);
             *lock(&self.stage) = stage;
+            self.allows_cache_rules.store(stage.format >= CACHE_RULES, Ordering::Release);
             self.allows_redis.store(stage.format >= REDIS_OBJECTS, Ordering::Release);
         }
         Ok(())

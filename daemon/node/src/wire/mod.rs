@@ -11,7 +11,7 @@ use bytes::Bytes;
 use isochrone_council::WireError;
 use isochrone_gossip::CallError;
 use isochrone_gossip::{PeerBytes, ServiceId, WireVersion};
-use isochrone_ident::{Epoch, Hlc, Key, Kind, Namespace, Region, Slot, Version, WallMicros};
+use isochrone_ident::{Epoch, Hlc, Key, Kind, Namespace, NodeId, Region, Slot, Version, WallMicros};
 use isochrone_placement::SlotSet;
 use isochrone_replica::{
     Causes, CopyHeartbeat, CopyTicket, Delta, Entry, KeyHash, Opening, Position, Record, ReportedWatermarks, Sequence, Session,
@@ -81,8 +81,12 @@ pub(crate) const FILE_LEVEL: ServiceId = ServiceId(47);
 pub(crate) const CERTIFICATES: ServiceId = ServiceId(48);
 /// Watermarks in a sparse mesh (E14). The request is a [`WatermarkRequest`], and the response an optional [`WatermarkReport`].
 pub(crate) const WATERMARKS: ServiceId = ServiceId(49);
-/// Calls for Redis commands, and the stream of published messages. Used only in cluster format 3.
+/// Calls for Redis commands, and the stream of published messages. Since cluster format 3.
 pub(crate) const REDIS: ServiceId = ServiceId(50);
+/// The versions of a cache's recent entries (C2). Since cluster format 4.
+pub(crate) const REVALIDATE: ServiceId = ServiceId(51);
+/// The receiver's system time (E4). The request is empty. Earlier releases refuse it.
+pub(crate) const CLOCK: ServiceId = ServiceId(52);
 
 /// Watermarks that hold for every receiver: of one member, or the minimum of several.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -167,6 +171,14 @@ pub(crate) enum ItemBody {
         /// Its causal dependencies (E9).
         causes: Option<Arc<Causes>>,
     },
+    /// The sender does not have the contents of an evictable write. The receiver drops the key, unless it has that write or began the key
+    /// later (C2). Since cluster format 4.
+    Invalidate {
+        /// The writer.
+        node: NodeId,
+        /// The write's time.
+        at: Hlc,
+    },
 }
 
 impl ReplicationItem {
@@ -174,6 +186,7 @@ impl ReplicationItem {
     pub(crate) fn latest(&self) -> Hlc {
         match &self.what {
             ItemBody::State(record) => record.latest(),
+            ItemBody::Invalidate { at, .. } => *at,
             ItemBody::Delta { version, delta, causes } => {
                 let caused = causes.as_ref().map_or(Hlc::ZERO, |causes| causes.latest());
                 version.hlc.max(delta.latest()).max(caused)
@@ -185,7 +198,7 @@ impl ReplicationItem {
     pub(crate) fn has_credible_causes(&self) -> bool {
         match &self.what {
             ItemBody::State(record) => record.has_credible_causes(),
-            ItemBody::Delta { .. } => true,
+            ItemBody::Delta { .. } | ItemBody::Invalidate { .. } => true,
         }
     }
 
@@ -193,6 +206,7 @@ impl ReplicationItem {
     pub(crate) fn bytes(&self) -> usize {
         let what = match &self.what {
             ItemBody::State(record) => record.bytes(),
+            ItemBody::Invalidate { .. } => size_of::<(NodeId, Hlc)>(),
             ItemBody::Delta { delta, .. } => postcard::experimental::serialized_size(delta).unwrap_or(0),
         };
         what + self.key.as_bytes().len()
@@ -231,6 +245,14 @@ pub(crate) enum ReplicationResponse {
     CaughtUp {
         /// The last operation covered.
         through: Sequence,
+    },
+    /// Like `Acknowledged`, but the store had no space for the batch's durable writes, other than deletes. The replica lapses (C7).
+    /// Since cluster format 4.
+    Skipped {
+        /// The last operation covered.
+        through: Sequence,
+        /// The placement epoch that the replica knows.
+        epoch: Epoch,
     },
 }
 

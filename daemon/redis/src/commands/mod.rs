@@ -16,7 +16,7 @@ mod strings;
 mod table;
 
 use crate::batch::Batch;
-use crate::failure::{Result, excerpt, wrong_arity};
+use crate::failure::{Failure, Result, excerpt, wrong_arity};
 use crate::number::parse_integer;
 use crate::reply::Reply;
 
@@ -41,6 +41,8 @@ pub struct Command {
 enum Access {
     Read,
     Write,
+    /// Removes elements.
+    Remove,
     Publish,
     /// Runs or manages scripts, and cannot be called from one.
     Script {
@@ -89,7 +91,7 @@ impl Command {
 
     /// Whether it can change keys or publish.
     pub fn may_write(&self) -> bool {
-        matches!(self.access, Access::Write | Access::Publish | Access::Script { writes: true })
+        matches!(self.access, Access::Write | Access::Remove | Access::Publish | Access::Script { writes: true })
     }
 
     /// Its position in [`all`](Self::all).
@@ -154,7 +156,28 @@ impl Command {
     }
 
     pub(crate) fn run(&self, batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-        (self.handler)(batch, arguments)
+        let written_before = batch.written_bytes();
+        let removes = self.access == Access::Remove;
+        let reply = match (self.handler)(batch, arguments) {
+            // The command might have succeeded on what was evicted.
+            Err(Failure::Error(message))
+                if ((removes && message.starts_with("WRONGTYPE")) || message == "ERR no such key")
+                    && batch.keyspace.may_have_lost(arguments[1]) =>
+            {
+                Reply::error(&message)
+            }
+            reply => reply?,
+        };
+        if removes || (self.access == Access::Write && batch.written_bytes() == written_before) {
+            // In Redis, what a primary has evicted is gone from its replicas too. So it must not outlive `HDEL`, `EXPIRE` or `SET XX`.
+            if let Some(key) = self.keys(arguments).next()
+                && batch.keyspace.may_have_lost(key)
+                && (removes || !batch.exists(key)?)
+            {
+                batch.write(key, crate::Effect::Disown)?;
+            }
+        }
+        Ok(reply)
     }
 }
 

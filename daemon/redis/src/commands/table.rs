@@ -1,6 +1,6 @@
 //! The list of commands.
 
-use super::Access::{self, Publish, Read, Script, Write};
+use super::Access::{self, Publish, Read, Remove, Script, Write};
 use super::{Command, Handler, Keys, expiry, hashes, keys, server, sets, sorted_set_algebra, sorted_set_ranges, sorted_sets, strings};
 use crate::script;
 
@@ -40,7 +40,7 @@ pub(super) static COMMANDS: &[Command] = &[
     command("getex", -2, Write, Keys::First, strings::getex),
     command("getrange", 4, Read, Keys::First, strings::getrange),
     command("getset", 3, Write, Keys::First, strings::getset),
-    command("hdel", -3, Write, Keys::First, hashes::hdel),
+    command("hdel", -3, Remove, Keys::First, hashes::hdel),
     command("hexists", 3, Read, Keys::First, hashes::hexists),
     command("hget", 3, Read, Keys::First, hashes::hget),
     command("hgetall", 2, Read, Keys::First, hashes::hgetall),
@@ -90,10 +90,10 @@ pub(super) static COMMANDS: &[Command] = &[
     command("sismember", 3, Read, Keys::First, sets::sismember),
     command("smembers", 2, Read, Keys::First, sets::smembers),
     command("smismember", -3, Read, Keys::First, sets::smismember),
-    command("smove", 4, Write, Keys::FirstTwo, sets::smove),
-    command("spop", -2, Write, Keys::First, sets::spop),
+    command("smove", 4, Remove, Keys::FirstTwo, sets::smove),
+    command("spop", -2, Remove, Keys::First, sets::spop),
     command("srandmember", -2, Read, Keys::First, sets::srandmember),
-    command("srem", -3, Write, Keys::First, sets::srem),
+    command("srem", -3, Remove, Keys::First, sets::srem),
     command("sscan", -3, Read, Keys::First, sets::sscan),
     command("strlen", 2, Read, Keys::First, strings::strlen),
     command("substr", 4, Read, Keys::First, strings::getrange),
@@ -114,20 +114,20 @@ pub(super) static COMMANDS: &[Command] = &[
     command("zintercard", -3, Read, Keys::Counted(1), sorted_set_algebra::zintercard),
     command("zinterstore", -4, Write, Keys::FirstAndCounted, sorted_set_algebra::zinterstore),
     command("zlexcount", 4, Read, Keys::First, sorted_set_ranges::zlexcount),
-    command("zmpop", -4, Write, Keys::Counted(1), sorted_sets::zmpop),
+    command("zmpop", -4, Remove, Keys::Counted(1), sorted_sets::zmpop),
     command("zmscore", -3, Read, Keys::First, sorted_sets::zmscore),
-    command("zpopmax", -2, Write, Keys::First, sorted_sets::zpopmax),
-    command("zpopmin", -2, Write, Keys::First, sorted_sets::zpopmin),
+    command("zpopmax", -2, Remove, Keys::First, sorted_sets::zpopmax),
+    command("zpopmin", -2, Remove, Keys::First, sorted_sets::zpopmin),
     command("zrandmember", -2, Read, Keys::First, sorted_sets::zrandmember),
     command("zrange", -4, Read, Keys::First, sorted_set_ranges::zrange),
     command("zrangebylex", -4, Read, Keys::First, sorted_set_ranges::zrangebylex),
     command("zrangebyscore", -4, Read, Keys::First, sorted_set_ranges::zrangebyscore),
     command("zrangestore", -5, Write, Keys::FirstTwo, sorted_set_ranges::zrangestore),
     command("zrank", 3, Read, Keys::First, sorted_sets::zrank),
-    command("zrem", -3, Write, Keys::First, sorted_sets::zrem),
-    command("zremrangebylex", 4, Write, Keys::First, sorted_set_ranges::zremrangebylex),
-    command("zremrangebyrank", 4, Write, Keys::First, sorted_set_ranges::zremrangebyrank),
-    command("zremrangebyscore", 4, Write, Keys::First, sorted_set_ranges::zremrangebyscore),
+    command("zrem", -3, Remove, Keys::First, sorted_sets::zrem),
+    command("zremrangebylex", 4, Remove, Keys::First, sorted_set_ranges::zremrangebylex),
+    command("zremrangebyrank", 4, Remove, Keys::First, sorted_set_ranges::zremrangebyrank),
+    command("zremrangebyscore", 4, Remove, Keys::First, sorted_set_ranges::zremrangebyscore),
     command("zrevrange", -4, Read, Keys::First, sorted_set_ranges::zrevrange),
     command("zrevrangebylex", -4, Read, Keys::First, sorted_set_ranges::zrevrangebylex),
     command("zrevrangebyscore", -4, Read, Keys::First, sorted_set_ranges::zrevrangebyscore),

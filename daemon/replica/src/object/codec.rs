@@ -3,6 +3,7 @@
 //! ```text
 //!   object   time and node of the latest write, body
 //!   body     mask of parts, created, [base], [string], [expiry], [settled], [writers], [counter], [number of elements, each: kind, name, element]
+//!            since cluster format 4: [second mask, [seen expiry], [latest delete], [received], [lost through]]
 //!   element  twice the number of writes, plus 1 if it has runs
 //!            each write: dot, [removed at], [position], value
 //!            [number of runs, each: start, total, [removed total, removed at], [result]]
@@ -67,6 +68,20 @@ impl Encoder<'_> {
         if other == Some(self.nodes.len()) {
             self.nodes.push(node);
             self.output.extend_from_slice(&node.0.to_be_bytes());
+        }
+    }
+
+    fn expiry(&mut self, Expiry { set, deadline }: Expiry) {
+        self.dot(set, [deadline.is_some(), false]);
+        if let Some(deadline) = deadline {
+            self.number(deadline.0);
+        }
+    }
+
+    fn writers(&mut self, writers: &[(NodeId, Hlc)]) {
+        self.count(writers.len());
+        for &(node, at) in writers {
+            self.dot(Dot { at, node }, NO_FLAGS);
         }
     }
 
@@ -224,6 +239,10 @@ impl<'a> Decoder<'a> {
     }
 }
 
+fn mask_of(parts: &[bool]) -> u8 {
+    parts.iter().rfold(0, |mask, is_present| mask << 1 | u8::from(*is_present))
+}
+
 /// The only run of a counter that one node has created and incremented by integers.
 fn sole_run(latest: Dot, created: Hlc, integer: i128) -> Run {
     let total = Total { at: latest.at, integer, float_bits: 0 };
@@ -234,10 +253,13 @@ impl RedisObject {
     /// Like [`encode_body`](Self::encode_body), but shorter for a counter with one writer. It is for memory only, and may change between
     /// releases.
     pub fn pack(&self, version: Version, output: &mut Vec<u8>) {
-        let Self { base, string, expiry, created, counter: Element { writes, runs }, elements, writers, settled } = self;
+        let Self { base, string, expiry, created, counter: Element { writes, runs }, elements, writers, settled, .. } = self;
         let latest = Dot::of(version);
-        let has_only_runs =
-            (*base, *expiry, *settled) == Default::default() && string.is_none() && writes.is_empty() && elements.len() == 0;
+        let has_only_runs = (*base, *expiry, *settled) == Default::default()
+            && string.is_none()
+            && writes.is_empty()
+            && elements.len() == 0
+            && self.second_mask() == 0;
         match &runs[..] {
             [run]
                 if has_only_runs && writers[..] == [(latest.node, latest.at)] && *run == sole_run(latest, *created, run.total.integer) =>
@@ -281,7 +303,7 @@ impl RedisObject {
             !self.counter.is_empty(),
             self.elements.len() > 0,
         ];
-        encoder.number(parts.into_iter().rfold(0_u8, |mask, is_present| mask << 1 | u8::from(is_present)));
+        encoder.number(mask_of(&parts));
         encoder.time(self.created);
         if has_base {
             encoder.dot(Dot::of(self.base), NO_FLAGS);
@@ -291,16 +313,14 @@ impl RedisObject {
             encoder.bytes(&live.value);
             encoder.optional(live.content_type.as_ref(), |encoder, content_type| encoder.bytes(content_type.as_bytes()));
         }
-        if let Some(Expiry { set, deadline }) = self.expiry {
-            encoder.dot(set, [deadline.is_some(), false]);
-            deadline.into_iter().for_each(|deadline| encoder.number(deadline.0));
+        if let Some(expiry) = self.expiry {
+            encoder.expiry(expiry);
         }
         if has_settled {
             encoder.time(self.settled);
         }
         if has_writers {
-            encoder.count(self.writers.len());
-            self.writers().for_each(|(node, at)| encoder.dot(Dot { at, node }, NO_FLAGS));
+            encoder.writers(&self.writers);
         }
         if has_counter {
             encoder.element(&self.counter);
@@ -313,6 +333,41 @@ impl RedisObject {
             encoder.bytes(&item.name);
             encoder.element(&item.element);
         });
+        if self.second_mask() != 0 {
+            self.encode_format_4(&mut encoder);
+        }
+    }
+
+    fn second_mask(&self) -> u8 {
+        let Self { seen_expiry, deletion, lost_through, is_stub, .. } = self;
+        mask_of(&[seen_expiry.is_some(), deletion.latest.is_some(), !deletion.received.is_empty(), *lost_through != Hlc::ZERO, *is_stub])
+    }
+
+    fn encode_format_4(&self, encoder: &mut Encoder<'_>) {
+        encoder.number(self.second_mask());
+        if let Some(expiry) = self.seen_expiry {
+            encoder.expiry(expiry);
+        }
+        if let Some(dot) = self.deletion.latest {
+            encoder.dot(dot, NO_FLAGS);
+        }
+        if !self.deletion.received.is_empty() {
+            encoder.writers(&self.deletion.received);
+        }
+        if self.lost_through != Hlc::ZERO {
+            encoder.time(self.lost_through);
+        }
+    }
+
+    fn decode_format_4(&mut self, decoder: &mut Decoder<'_>) -> Option<()> {
+        let mask = decoder.number::<u8>().filter(|mask| (1..1 << 5).contains(mask))?;
+        let [has_expiry, has_delete, has_received, has_loss, is_stub] = std::array::from_fn(|bit| mask >> bit & 1 != 0);
+        self.seen_expiry = decoder.part(has_expiry, |decoder| decoder.expiry().map(Some))?;
+        self.deletion.latest = decoder.part(has_delete, |decoder| decoder.dot().map(|(dot, _)| Some(dot)))?;
+        self.deletion.received = decoder.part(has_received, Decoder::writers)?;
+        self.lost_through = decoder.part(has_loss, Decoder::time)?;
+        self.is_stub = is_stub;
+        Some(())
     }
 
     /// Decodes what [`encode`](Self::encode) wrote. Returns `None` for anything else.
@@ -346,6 +401,9 @@ impl RedisObject {
         for _ in 0..decoder.part(has_elements, Decoder::number::<usize>)? {
             let kind = *CollectionKind::ALL.get(decoder.number::<usize>()?)?;
             object.elements.insert(kind, decoder.bytes()?, decoder.element()?);
+        }
+        if !decoder.input.is_empty() {
+            object.decode_format_4(&mut decoder)?;
         }
         (decoder.input.is_empty() && object.writers.is_sorted_by(|one, next| one.0 < next.0)).then_some(object)
     }

@@ -46,6 +46,11 @@ impl Record {
     /// Applies an edit to the record of a value. Only a replica may do this, and only one edit of a key at a time (R3).
     #[must_use]
     pub fn edited(held: Option<Self>, edit: Edit, stamp: &EditStamp) -> Self {
+        Self::changed(held, |object| object.apply(edit, stamp))
+    }
+
+    /// Changes the object of a value's record.
+    pub(super) fn changed(held: Option<Self>, change: impl FnOnce(&mut RedisObject)) -> Self {
         let (causes, mut typed) = match held {
             Some(Self { state: State::Typed(typed), causes, .. }) => (causes, typed),
             plain => {
@@ -54,9 +59,25 @@ impl Record {
             }
         };
         let object = Arc::make_mut(&mut typed).object_mut();
-        object.apply(edit, stamp);
+        change(object);
         Self { version: object.version(), state: State::Typed(typed), causes }
     }
+}
+
+/// Like [`Record::edited`], in cluster format 4. A cache may have lost the key's writes up to `lost_through`.
+#[must_use]
+pub fn edit(held: Option<Record>, edit: Edit, stamp: &EditStamp, lost_through: Hlc) -> Record {
+    Record::changed(held, |object| {
+        // A counter has no elements to remove, so a settled loss does not concern it.
+        if lost_through > stamp.settled || !matches!(edit, Edit::Increment(..)) {
+            object.begin_after_loss(lost_through);
+        }
+        let sets_expiry = matches!(edit, Edit::Expire(_));
+        object.apply(edit, stamp);
+        if !sets_expiry && let Some(deadline) = object.deadline() {
+            object.seen_expiry = Some(Expiry { set: Dot::of(stamp.version), deadline: Some(deadline) });
+        }
+    })
 }
 
 impl RedisObject {
@@ -86,6 +107,11 @@ impl RedisObject {
     /// Discards an expired key. The new base does not depend on the time of the edit, so that the writes of two nodes that both start
     /// the key again are merged.
     fn begin_edit(&mut self, dot: Dot, stamp: &EditStamp) {
+        self.is_stub = false;
+        if self.deletion.latest > self.expiry.map(|expiry| expiry.set) && !self.exists() {
+            // The deadline has ended with the deleted key.
+            self.created = dot.at;
+        }
         let base = self.effective().base;
         self.reset_to(base);
         if let Some(deadline) = self.deadline().filter(|deadline| *deadline < stamp.now) {

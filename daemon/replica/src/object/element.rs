@@ -112,7 +112,7 @@ impl Element {
 
     /// The first edit of each of its parts.
     pub(super) fn dots(&self) -> impl Iterator<Item = Dot> {
-        self.writes.iter().map(|write| write.dot).chain(self.runs.iter().map(|run| run.start))
+        self.parts().map(|(dot, _)| dot)
     }
 
     pub(super) fn position(&self) -> Option<Hlc> {
@@ -125,11 +125,21 @@ impl Element {
         self.writes.iter().map(|write| WRITE_BYTES + write.value.len()).chain(results).sum()
     }
 
-    /// The parts that began at or after `cut`. A run that spans it was made without knowing of it, and cannot be split.
-    pub(super) fn since(&self, cut: Dot) -> Self {
+    /// The first edit of each of its parts, and whether the part is live.
+    pub(super) fn parts(&self) -> impl Iterator<Item = (Dot, bool)> {
+        self.writes.iter().map(|write| (write.dot, write.is_live())).chain(self.runs.iter().map(|run| (run.start, run.is_live())))
+    }
+
+    /// The first edit of its oldest live part.
+    pub(super) fn oldest(&self) -> Option<Dot> {
+        self.parts().filter(|(_, is_live)| *is_live).map(|(dot, _)| dot).min()
+    }
+
+    /// The [parts](Self::parts) that `keeps` selects. A run cannot be split, so its first increment decides.
+    pub(super) fn filtered(&self, keeps: impl Fn(Dot, bool) -> bool) -> Self {
         Self {
-            writes: self.writes.iter().filter(|write| write.dot >= cut).cloned().collect(),
-            runs: self.runs.iter().filter(|run| run.start >= cut).cloned().collect(),
+            writes: self.writes.iter().filter(|write| keeps(write.dot, write.is_live())).cloned().collect(),
+            runs: self.runs.iter().filter(|run| keeps(run.start, run.is_live())).cloned().collect(),
         }
     }
 

@@ -3,7 +3,7 @@
 //! A clone shares all nodes, and a write copies one path. Two versions are compared by skipping the nodes that they share. Each branch
 //! knows the time of its latest change, so recent changes are found without a scan.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use isochrone_ident::Hlc;
@@ -50,6 +50,8 @@ enum Node {
     Leaf(Vec<Arc<Item>>),
     Branch {
         changed_at: Hlc,
+        /// The item with the oldest live part. It is computed on demand.
+        oldest: OnceLock<Option<Arc<Item>>>,
         children: [Option<Arc<Node>>; 16],
     },
 }
@@ -69,7 +71,13 @@ impl Node {
     /// Returns the item that it replaced.
     fn insert(place: &mut Option<Arc<Self>>, item: Arc<Item>, depth: u32) -> Option<Arc<Item>> {
         match Arc::make_mut(place.get_or_insert_with(|| Arc::new(Self::Leaf(Vec::new())))) {
-            Self::Branch { changed_at, children } => {
+            Self::Branch { changed_at, oldest, children } => {
+                let affects = |oldest: &Arc<Item>| {
+                    oldest.key() == item.key() || item.element.oldest().is_some_and(|dot| Some(dot) < oldest.element.oldest())
+                };
+                if oldest.get().is_some_and(|oldest| oldest.as_ref().is_none_or(affects)) {
+                    oldest.take();
+                }
                 *changed_at = item.element.changed_at().max(*changed_at);
                 Self::insert(&mut children[child_index(item.hash, depth)], item, depth + 1)
             }
@@ -80,10 +88,20 @@ impl Node {
                 }
                 if items.len() > LEAF_ITEMS_MAX && depth < DEPTH_MAX {
                     let items = std::mem::take(items);
-                    *place = Some(Arc::new(Self::Branch { changed_at: Hlc::ZERO, children: Default::default() }));
+                    *place = Some(Arc::new(Self::Branch { changed_at: Hlc::ZERO, oldest: OnceLock::new(), children: Default::default() }));
                     items.into_iter().for_each(|item| drop(Self::insert(place, item, depth)));
                 }
                 None
+            }
+        }
+    }
+
+    fn oldest(&self) -> Option<&Arc<Item>> {
+        let age = |item: &&Arc<Item>| item.element.oldest();
+        match self {
+            Self::Leaf(items) => items.iter().filter(|item| item.element.is_live()).min_by_key(age),
+            Self::Branch { oldest, children, .. } => {
+                oldest.get_or_init(|| children.iter().flatten().filter_map(|child| child.oldest()).min_by_key(age).cloned()).as_ref()
             }
         }
     }
@@ -177,13 +195,22 @@ impl Elements {
         changed
     }
 
-    /// The parts that began at or after `cut`.
-    pub(super) fn since(&self, cut: Dot) -> Self {
+    /// The oldest live part, and its item.
+    pub(super) fn oldest(&self) -> Option<(Dot, &Item)> {
+        let item = self.root.as_ref()?.oldest()?;
+        Some((item.element.oldest()?, item))
+    }
+
+    /// The [parts](Element::parts) that `keeps` selects.
+    pub(super) fn filtered(&self, keeps: &dyn Fn(CollectionKind, Dot, bool) -> bool) -> Self {
         let mut kept = Self::default();
         self.for_each(&mut |item| {
-            if item.element.dots().all(|dot| dot >= cut) {
+            if item.element.parts().all(|(dot, is_live)| keeps(item.kind, dot, is_live)) {
                 kept.insert_item(Arc::clone(item));
-            } else if let Some(element) = Some(item.element.since(cut)).filter(|element| !element.is_empty()) {
+                return;
+            }
+            let element = item.element.filtered(|dot, is_live| keeps(item.kind, dot, is_live));
+            if !element.is_empty() {
                 kept.insert(item.kind, item.name.clone(), element);
             }
         });

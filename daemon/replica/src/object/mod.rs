@@ -10,11 +10,14 @@
 //! keeps the later of two corresponding parts. So any subset of an object is also an object, and updates can arrive in any order.
 //! Everything before the base is discarded, which is how a `SET` or `DEL` resets a key without knowing its contents.
 
+pub(crate) mod changes;
 mod codec;
 mod collection;
-mod edit;
+pub(crate) mod deletion;
+pub(crate) mod edit;
 mod element;
 mod elements;
+pub(crate) mod loss;
 
 use std::borrow::Cow;
 
@@ -26,6 +29,7 @@ pub use collection::CollectionKind;
 pub use edit::{Edit, EditStamp};
 pub use element::Addend;
 
+use self::deletion::Deletion;
 use self::element::{Dot, Element, FieldWrite};
 use self::elements::Elements;
 use crate::{Live, Record, State};
@@ -69,6 +73,8 @@ pub struct RedisObject {
     /// The string that the base wrote, without its expiry.
     string: Option<Live>,
     expiry: Option<Expiry>,
+    /// The deadline that the latest edit saw. It outlives a base that discards `expiry` but not that edit (C4).
+    seen_expiry: Option<Expiry>,
     /// The latest time at which an edit found the key missing.
     created: Hlc,
     /// The increments of the string.
@@ -78,6 +84,11 @@ pub struct RedisObject {
     writers: SmallVec<[(NodeId, Hlc); 1]>,
     /// Elements that were removed by this time have been dropped (R2).
     settled: Hlc,
+    deletion: Deletion,
+    /// A cache began this state after it may have lost the key's writes up to this time (C1).
+    lost_through: Hlc,
+    /// Whether it stands for a state whose contents are unknown. See [`loss`].
+    is_stub: bool,
 }
 
 impl RedisObject {
@@ -151,25 +162,43 @@ impl RedisObject {
         self.base = base;
         self.string = None;
         self.expiry = self.expiry.filter(|expiry| expiry.set >= cut);
+        self.seen_expiry = self.seen_expiry.filter(|expiry| expiry.set >= cut);
+        self.deletion.reset_to(cut);
         self.created = if self.created > cut.at { self.created } else { Hlc::ZERO };
         self.settled = if self.settled > cut.at { self.settled } else { Hlc::ZERO };
-        self.counter = self.counter.since(cut);
+        self.counter = self.counter.filtered(|dot, _| dot >= cut);
         self.writers.retain(|&mut (node, at)| Dot { at, node } >= cut);
-        self.elements = self.elements.since(cut);
+        self.elements = self.elements.filtered(&|_, dot, _| dot >= cut);
         self.elements.prune(self.settled);
     }
 
-    /// Merges another state of the key. The merge is commutative, associative and idempotent.
+    /// Merges another state of the key. The merge is commutative, associative and idempotent, except that a stub can turn it into a miss.
     pub(crate) fn join(&mut self, other: &Self) {
+        if self.is_stub {
+            *self = other.joined_with_stub(self);
+        } else if other.is_stub {
+            *self = self.joined_with_stub(other);
+        } else {
+            self.join_parts(other);
+        }
+    }
+
+    fn join_parts(&mut self, other: &Self) {
         let mut other = Cow::Borrowed(other);
         if other.base < self.base {
             other.to_mut().reset_to(self.base);
         }
         self.reset_to(other.base);
+        if other.deletion != self.deletion {
+            other.to_mut().apply_deletion(&self.deletion);
+            self.apply_deletion(&other.deletion);
+        }
         if self.string.is_none() {
             self.string.clone_from(&other.string);
         }
         self.expiry = self.expiry.max(other.expiry);
+        self.seen_expiry = self.seen_expiry.max(other.seen_expiry);
+        self.lost_through = self.lost_through.max(other.lost_through);
         self.created = self.created.max(other.created);
         self.counter = self.counter.join(&other.counter);
         other.writers().for_each(|(node, at)| self.note_write(node, at));
@@ -183,7 +212,7 @@ impl RedisObject {
     /// This cannot be decided in a merge, because an extension of the deadline may still arrive.
     #[must_use]
     pub fn effective(&self) -> Cow<'_, Self> {
-        match self.expiry {
+        match self.active_expiry() {
             Some(Expiry { set, deadline: Some(deadline) }) if self.created.wall() > deadline && self.created > set.at => {
                 let mut object = self.clone();
                 object.reset_to(after(set.at.max(Hlc::at(deadline))));
@@ -196,7 +225,26 @@ impl RedisObject {
     /// The key's deadline, whether or not it has passed. Call this and the other readers on the [effective](Self::effective) object.
     #[must_use]
     pub fn deadline(&self) -> Option<WallMicros> {
-        self.expiry?.deadline
+        self.active_expiry()?.deadline
+    }
+
+    /// What survives a delete keeps its deadline, unless a client has created the key again (C4).
+    fn active_expiry(&self) -> Option<Expiry> {
+        if let Some(expiry) = self.expiry {
+            let is_of_deleted_key = self.deletion.latest.is_some_and(|deleted| expiry.set < deleted && deleted.at < self.created);
+            return if is_of_deleted_key { None } else { Some(expiry) };
+        }
+        let seen = self.seen_expiry?;
+        let was_created_again = self.created > Hlc::ZERO || self.oldest() == Some(Dot::of(self.base));
+        if was_created_again { None } else { Some(seen) }
+    }
+
+    /// The first write of its oldest part that was not removed.
+    fn oldest(&self) -> Option<Dot> {
+        if self.string.is_some() {
+            return Some(Dot::of(self.base));
+        }
+        self.counter.oldest().into_iter().chain(self.elements.oldest().map(|(dot, _)| dot)).min()
     }
 
     fn is_string(&self) -> bool {
@@ -273,6 +321,7 @@ impl RedisObject {
             counter: self.counter.clone(),
             elements: self.elements.changed_since(since),
             writers: smallvec![(node, latest)],
+            deletion: self.deletion.clone(),
             ..*self
         }
     }
@@ -289,7 +338,11 @@ impl RedisObject {
         const FIXED_BYTES: usize = 32;
         const WRITER_BYTES: usize = 26;
         let string = self.string.as_ref().map_or(0, |live| live.value.len());
-        FIXED_BYTES + WRITER_BYTES * self.writers.len() + string + self.counter.bytes() + self.elements.bytes()
+        FIXED_BYTES
+            + WRITER_BYTES * (self.writers.len() + self.deletion.received.len())
+            + string
+            + self.counter.bytes()
+            + self.elements.bytes()
     }
 
     /// The approximate memory usage in bytes.

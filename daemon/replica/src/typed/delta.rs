@@ -11,6 +11,7 @@ use super::counter::{ActorPart, RemovalBases};
 use super::dots::DottedMember;
 use super::map::MapElement;
 use super::register::RegisterSibling;
+use crate::internal::ObjectChanges;
 
 /// Two parts of a state contradict each other (E3). The caller adds the version and returns a [`Conflict`](crate::Conflict).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,6 +38,8 @@ pub(crate) enum DeltaBody {
     Set(MembersWrite<Bytes>),
     Map(MembersWrite<MapElement>, Vec<FieldPart>),
     Register(MembersWrite<RegisterSibling>),
+    /// Since cluster format 4.
+    Object(ObjectChanges),
 }
 
 impl DeltaBody {
@@ -46,7 +49,7 @@ impl DeltaBody {
             (write.added.iter().map(M::bytes).sum(), write.removed.iter().map(|removed| removed.member.bytes()).sum())
         }
         match self {
-            Self::Counter(_) => (0, 0),
+            Self::Counter(_) | Self::Object(_) => (0, 0),
             Self::Set(write) => of(write),
             Self::Map(write, _) => of(write),
             Self::Register(write) => of(write),
@@ -63,6 +66,7 @@ impl Delta {
             DeltaBody::Set(_) => Kind::Set,
             DeltaBody::Map(..) => Kind::Map,
             DeltaBody::Register(_) => Kind::Register,
+            DeltaBody::Object(_) => Kind::Value,
         }
     }
 
@@ -75,6 +79,35 @@ impl Delta {
             DeltaBody::Set(write) => write.latest(),
             DeltaBody::Map(write, _) => write.latest(),
             DeltaBody::Register(write) => write.latest(),
+            DeltaBody::Object(changes) => changes.to_record().latest(),
+        }
+    }
+
+    pub(crate) const fn of_changes(changes: ObjectChanges) -> Self {
+        Self(DeltaBody::Object(changes))
+    }
+
+    pub(crate) const fn as_changes(&self) -> Option<&ObjectChanges> {
+        if let DeltaBody::Object(changes) = &self.0 { Some(changes) } else { None }
+    }
+
+    /// The oldest life that it writes to.
+    pub(crate) fn life(&self) -> Option<Version> {
+        match &self.0 {
+            DeltaBody::Counter(parts) => parts.iter().map(|part| part.life).min(),
+            DeltaBody::Set(write) => Some(write.life),
+            DeltaBody::Map(write, _) => Some(write.life),
+            DeltaBody::Register(write) => Some(write.life),
+            DeltaBody::Object(_) => None,
+        }
+    }
+
+    /// Whether it is a write to a set or a map that neither adds nor removes anything.
+    pub(crate) fn is_empty(&self) -> bool {
+        match &self.0 {
+            DeltaBody::Set(write) => write.added.is_empty() && write.removed.is_empty(),
+            DeltaBody::Map(write, counters) => write.added.is_empty() && write.removed.is_empty() && counters.is_empty(),
+            DeltaBody::Counter(_) | DeltaBody::Register(_) | DeltaBody::Object(_) => false,
         }
     }
 }

@@ -181,7 +181,24 @@ impl Typed {
             DeltaBody::Set(write) => held.apply_write(write, &[], set_of),
             DeltaBody::Map(write, counters) => held.apply_write(write, counters, elements_of),
             DeltaBody::Register(write) => held.apply_write(write, &[], values_of),
+            // Its base may be a plain record, so the caller applies it.
+            DeltaBody::Object(_) => Ok(Applied::Gap),
         }
+    }
+
+    /// When its oldest life began.
+    pub(crate) fn first_write(&self) -> Option<Hlc> {
+        self.lives.keys().next().map(|life| life.hlc)
+    }
+
+    /// The state without the lives that began up to `time`. `None` unless they are followed by a life that began after all their writes.
+    pub(crate) fn without_lives_through(&self, time: Hlc) -> Option<Self> {
+        let next = *self.lives.keys().find(|id| id.hlc > time)?;
+        let mut remainder = self.clone();
+        let later = remainder.lives.split_off(&next);
+        let dropped = std::mem::replace(&mut remainder.lives, later);
+        let last_write = dropped.values().flat_map(KeyLife::latest).map(|(_, at)| at).max()?;
+        (last_write < next.hlc).then_some(remainder)
     }
 
     fn apply_parts(&self, parts: &[LifePart]) -> Result<Applied, Conflict> {

@@ -6,6 +6,7 @@ use std::fmt::Display;
 use bytes::Bytes;
 use isochrone_ident::{Hlc, NodeId, Version, WallMicros};
 use isochrone_replica::CollectionKind::{self, Hash, Set, SortedSet};
+use isochrone_replica::internal::{self, Received};
 use isochrone_replica::{Addend, Edit, EditStamp, Live, Record, RedisObject, SettledTime};
 use proptest::prelude::*;
 
@@ -36,11 +37,12 @@ struct Replicas {
     records: [Record; NODES],
     now_ms: u64,
     settled: Hlc,
+    is_format_4: bool,
 }
 
 impl Replicas {
     fn new() -> Self {
-        Self { records: [(); NODES].map(|()| Record::tombstone(Version::default())), now_ms: 1, settled: Hlc::ZERO }
+        Self { records: [(); NODES].map(|()| Record::tombstone(Version::default())), now_ms: 1, settled: Hlc::ZERO, is_format_4: false }
     }
 
     fn issue(&mut self, node: usize) -> Version {
@@ -73,12 +75,21 @@ impl Replicas {
     }
 
     fn delete(&mut self, node: usize) {
-        self.records[node] = Record::tombstone(self.issue(node));
+        let stamp = self.stamp(node);
+        let held = Some(self.records[node].clone());
+        self.records[node] =
+            if self.is_format_4 { internal::delete(held, &stamp, Hlc::ZERO, Received::default) } else { Record::tombstone(stamp.version) };
+    }
+
+    fn stamp(&mut self, node: usize) -> EditStamp {
+        EditStamp { version: self.issue(node), now: self.now(), stable: self.settled, settled: self.settled }
     }
 
     fn edit(&mut self, node: usize, edit: Edit) {
-        let stamp = EditStamp { version: self.issue(node), now: self.now(), stable: self.settled, settled: self.settled };
-        self.records[node] = Record::edited(Some(self.records[node].clone()), edit, &stamp);
+        let stamp = self.stamp(node);
+        let held = Some(self.records[node].clone());
+        self.records[node] =
+            if self.is_format_4 { internal::edit(held, edit, &stamp, Hlc::ZERO) } else { Record::edited(held, edit, &stamp) };
     }
 
     fn expire(&mut self, node: usize, in_ms: Option<u64>) {
@@ -114,6 +125,7 @@ impl Replicas {
         let accepts = |wanted| !exists || kind == wanted;
         match *step {
             Step::Set(value) => self.set(node, value),
+            Step::FinishUpgrade => self.is_format_4 = true,
             Step::Delete => self.delete(node),
             Step::Flush => self.records[node] = self.records[node].clone().after_flush(self.issue(node)),
             Step::Pull(from) => self.pull(node, from),
@@ -135,6 +147,7 @@ fn number(text: Option<&Bytes>) -> i64 {
 #[derive(Debug, Clone)]
 enum Step {
     Set(i64),
+    FinishUpgrade,
     Delete,
     Flush,
     Pull(usize),
@@ -150,7 +163,8 @@ fn history() -> impl Strategy<Value = Vec<(usize, Step)>> {
     let kind = |kinds: &[CollectionKind]| prop::sample::select(kinds.to_vec());
     let step = prop_oneof![
         1 => value.clone().prop_map(Step::Set),
-        1 => Just(Step::Delete),
+        3 => Just(Step::FinishUpgrade),
+        3 => Just(Step::Delete),
         1 => Just(Step::Flush),
         6 => (0..NODES).prop_map(Step::Pull),
         3 => value.clone().prop_map(Step::Increment),
@@ -206,6 +220,20 @@ proptest! {
             }
         }
         replicas.converge();
+    }
+
+    /// A client sets the TTL only when it creates the key.
+    #[test]
+    fn c4_no_merge_leaves_a_key_without_the_ttl_that_its_creators_gave_it(history in history()) {
+        let mut replicas = Replicas { is_format_4: true, ..Replicas::new() };
+        for (node, step) in history.iter().filter(|(_, step)| !matches!(step, Step::Expire(_) | Step::Set(_))) {
+            let existed = replicas.live(*node).is_some();
+            replicas.play(*node, step);
+            if !existed && !matches!(step, Step::Pull(_)) {
+                replicas.play(*node, &Step::Expire(Some(1000)));
+            }
+            prop_assert!(replicas.live(*node).is_none_or(|live| live.expires_at.is_some()), "{:?}", replicas.records[*node]);
+        }
     }
 
     #[test]

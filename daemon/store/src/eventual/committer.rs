@@ -23,6 +23,7 @@ use super::engine::{EventualCheckpointer, EventualEngine, EventualSegment};
 use super::frames;
 use super::job::{AppliedJob, CommitJob, JobResponse};
 use super::layers::RowLayer;
+use super::losses::LOSSES;
 use super::memory::BorrowedName;
 use super::shared::EventualShared;
 use super::stats::SlotTotals;
@@ -384,7 +385,7 @@ impl EventualCommitter {
         let registrations = batch.claimed.iter().map(registration).collect::<Result<_, _>>()?;
         let results = batch.jobs.iter().map(|job| job.apply(&mut work, &self.shared)).collect::<Result<_, _>>()?;
         batch.to_flush.iter().try_for_each(|placed| work.write_back(placed))?;
-        let needs_cleanup = work.clean_up(inputs.trim_through, inputs.now)? || write_back.is_nearly_full();
+        let needs_cleanup = work.clean_up(inputs.trim_through, inputs.now, &self.shared.losses)? || write_back.is_nearly_full();
         Ok(AppliedBatch { results, registrations, changes: work.finish(), needs_cleanup })
     }
 
@@ -614,6 +615,7 @@ impl EventualCommitter {
         if self.unsynced_since.is_some() {
             self.commit(Vec::new(), true).await;
         }
+        self.save_losses().await;
         if self.failed.is_none()
             && let Err(error) = self.final_checkpoint().await
         {
@@ -634,6 +636,30 @@ impl EventualCommitter {
         let lost = self.shared.write_back.totals();
         if lost.keys > 0 {
             tracing::warn!(values = lost.keys, bytes = lost.bytes, "dropped evictable values that could not be flushed before shutdown");
+        }
+    }
+
+    /// Stores the slots' losses, after the last eviction. Without them, the next start assumes a crash.
+    async fn save_losses(&mut self) {
+        if self.shared.write_back.has_pending() {
+            return;
+        }
+        for slot in Slot::all() {
+            let (unflushed, _) = self.shared.write_back.scan(slot, None, usize::MAX);
+            self.shared.losses.record(slot, unflushed.iter().map(|entry| entry.record.version.hlc).max().unwrap_or_default());
+        }
+        while let Some(saved) = self.shared.losses.saved()
+            && self.refusal().is_none()
+        {
+            let is_evicting = self.state.ledger.evictable_bytes > self.options.evictable_bytes_max && self.needs_cleanup;
+            let facts = if is_evicting { Vec::new() } else { vec![(LOSSES, Some(saved))] };
+            let batch = CommitBatch { jobs: Vec::new(), claimed: Vec::new(), facts, to_flush: Vec::new() };
+            if let Err(failure) = self.try_commit(&batch, true).await {
+                self.fail_batch(CommitBatch { facts: Vec::new(), ..batch }, failure);
+            }
+            if !is_evicting {
+                return;
+            }
         }
     }
 

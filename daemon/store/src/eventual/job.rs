@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use isochrone_ident::{Key, Kind, Namespace, Slot, Version};
+use isochrone_replica::Record;
 use tokio::sync::oneshot;
 
 use super::shared::EventualShared;
 use super::work::CommitWork;
-use super::write_set::{Committed, Durability, WriteSet};
+use super::write_set::{Committed, Durability, Placed, WriteSet};
 use crate::{OnEnded, WriteError};
 
 /// The channel for a job's result. The receiver may have been dropped.
@@ -27,6 +28,10 @@ pub(crate) enum CommitJob {
     },
     Forget {
         records: Vec<ForgottenRecord>,
+        reply: JobReply<u64>,
+    },
+    Replace {
+        records: Vec<(Placed, Record)>,
         reply: JobReply<u64>,
     },
     DropOfSlot {
@@ -120,7 +125,9 @@ impl CommitJob {
                 ended.notify(&refused);
                 reply.send(refused).map_err(drop)
             }
-            Self::Forget { reply, .. } | Self::DropOfSlot { reply, .. } => reply.send(Err(error)).map_err(drop),
+            Self::Forget { reply, .. } | Self::Replace { reply, .. } | Self::DropOfSlot { reply, .. } => {
+                reply.send(Err(error)).map_err(drop)
+            }
             Self::Sync { reply } => reply.send(Err(error)).map_err(drop),
             Self::Close { reply } => reply.send(()).map_err(drop),
             Self::Reopen => Ok(()),
@@ -132,7 +139,7 @@ impl CommitJob {
         match self {
             Self::Write { set, .. } => set.durability == Durability::AtOnce,
             Self::Sync { .. } => true,
-            Self::Forget { .. } | Self::DropOfSlot { .. } | Self::Reopen | Self::Close { .. } => false,
+            Self::Forget { .. } | Self::Replace { .. } | Self::DropOfSlot { .. } | Self::Reopen | Self::Close { .. } => false,
         }
     }
 
@@ -158,6 +165,13 @@ impl CommitJob {
                 }
                 AppliedJob::Counted(count)
             }
+            Self::Replace { records, .. } => {
+                let mut count = 0;
+                for (placed, expected) in records {
+                    count += u64::from(work.replace(placed, expected)?);
+                }
+                AppliedJob::Counted(count)
+            }
             Self::DropOfSlot { slot, .. } => AppliedJob::Counted(work.drop_of_slot(*slot)?),
             Self::Sync { .. } | Self::Reopen | Self::Close { .. } => AppliedJob::Nothing,
         })
@@ -166,7 +180,7 @@ impl CommitJob {
     pub(super) fn into_response(self, applied: AppliedJob) -> Option<JobResponse> {
         match (self, applied) {
             (Self::Write { ended, reply, .. }, AppliedJob::Written(result)) => Some(JobResponse::Written(ended, reply, result)),
-            (Self::Forget { reply, .. } | Self::DropOfSlot { reply, .. }, AppliedJob::Counted(count)) => {
+            (Self::Forget { reply, .. } | Self::Replace { reply, .. } | Self::DropOfSlot { reply, .. }, AppliedJob::Counted(count)) => {
                 Some(JobResponse::Counted(reply, count))
             }
             (Self::Sync { reply }, _) => Some(JobResponse::Synced(reply)),

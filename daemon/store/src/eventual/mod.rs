@@ -11,6 +11,7 @@ pub(crate) mod frames;
 pub(crate) mod job;
 pub(crate) mod layers;
 pub(crate) mod listing;
+pub(crate) mod losses;
 pub(crate) mod memory;
 pub(crate) mod meters;
 pub(crate) mod patch;

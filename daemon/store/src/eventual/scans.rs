@@ -87,7 +87,7 @@ impl Store {
         })
     }
 
-    fn listed(&self, slot: Slot, (ns, kind): (&Namespace, Kind), key: &Key) -> Result<Option<Listed>, ReadError> {
+    pub(crate) fn listed(&self, slot: Slot, (ns, kind): (&Namespace, Kind), key: &Key) -> Result<Option<Listed>, ReadError> {
         let mut row = Vec::new();
         record_row(slot, ns, kind, key.as_bytes(), &mut row);
         let listed = |stored: &StoredRecord<'_>| {

@@ -7,6 +7,7 @@ use isochrone_ident::{SLOTS, Slot, lock};
 
 use super::digests::StoreDigests;
 use super::layers::RowLayers;
+use super::losses::SlotLosses;
 use super::memory::MemoryTier;
 use super::meters::EventualMeters;
 use super::stats::{SlotTotals, Stats};
@@ -22,6 +23,7 @@ pub(crate) struct EventualShared {
     checkpoint_lock: Mutex<()>,
     pub(crate) memory: MemoryTier,
     pub(crate) write_back: WriteBack,
+    pub(crate) losses: SlotLosses,
     pub(crate) digests: StoreDigests,
     /// Called with every change, once it is set.
     pub(crate) observer: OnceLock<Observer>,
@@ -49,6 +51,7 @@ impl EventualShared {
             checkpoint_lock: Mutex::new(()),
             memory,
             write_back,
+            losses: SlotLosses::new(),
             digests: StoreDigests::new(),
             observer: OnceLock::new(),
             registrar: OnceLock::new(),

@@ -30,6 +30,7 @@ pub struct Store {
     queue: mpsc::Sender<CommitJob>,
     queue_bytes_max: u64,
     memory_bytes_max: u64,
+    pub(crate) durable_bytes_max: u64,
     pub(crate) digest_key: Option<DigestKey>,
 }
 
@@ -58,12 +59,13 @@ impl Store {
         shared.publish(&state.ledger, engine.health().syncs(), Slot::all().map(|slot| (slot, state.slots.totals(slot))));
         let (queue, jobs) = mpsc::channel(options.queue_max);
         let (driver, queue_bytes_max, digest_key) = (options.driver, options.queue_bytes_max, options.digest_key);
+        let durable_bytes_max = options.durable_bytes_max();
         let committer = EventualCommitter::new(engine, wal, state, Arc::clone(&shared), options, jobs);
         match driver {
             Driver::Thread => start_thread(committer).map_err(|error| refused(error.to_string()))?,
             Driver::Task { .. } => drop(tokio::spawn(committer.run())),
         }
-        Ok(Self { shared, queue, queue_bytes_max, memory_bytes_max, digest_key })
+        Ok(Self { shared, queue, queue_bytes_max, memory_bytes_max, durable_bytes_max, digest_key })
     }
 
     /// Writes a set as part of the next group commit. Returns when it is durable or, with [`crate::Durability::Relaxed`], when it is
@@ -164,7 +166,7 @@ impl Store {
         }
     }
 
-    async fn submit<T>(&self, job: impl FnOnce(oneshot::Sender<Result<T, WriteError>>) -> CommitJob) -> Result<T, WriteError> {
+    pub(crate) async fn submit<T>(&self, job: impl FnOnce(oneshot::Sender<Result<T, WriteError>>) -> CommitJob) -> Result<T, WriteError> {
         let (reply, response) = oneshot::channel();
         match self.queue.try_send(job(reply)) {
             Ok(()) => response.await.unwrap_or(Err(WriteError::Closed)),
@@ -221,7 +223,7 @@ impl Store {
     }
 
     /// Merges a key's durable record with its dirty value. Also returns whether the result came from the durable tier alone.
-    fn get_newest(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<(Option<Record>, bool), ReadError> {
+    pub(crate) fn get_newest(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<(Option<Record>, bool), ReadError> {
         let mut row = Vec::with_capacity(3 + ns.as_str().len() + key.len());
         record_row(slot, ns, kind, key, &mut row);
         self.shared.read(|layers| {

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Namespace, Slot, Version, WallMicros};
-use isochrone_replica::{Causes, Change, Delta, Entry, Record, Sequence, Stamp, State, TypedLimits, Upkeep};
+use isochrone_replica::internal::{ObjectChanges, is_removal};
+use isochrone_replica::{Causes, Change, Delta, Entry, Record, Sequence, Stamp, TypedLimits, Upkeep};
 use serde::Serialize;
 
 /// A name is empty or too long.
@@ -173,12 +174,15 @@ impl Write {
         matches!(self, Self::Merge(_))
     }
 
-    /// Whether the write can only shrink the stored state.
+    /// Whether the write deletes the key or removes from it.
     pub(crate) fn frees(&self) -> bool {
         match self {
-            Self::Merge(record) => record.state == State::Tombstone,
+            Self::Merge(record) => is_removal(record),
             Self::Prune(_) => true,
-            Self::Apply { .. } | Self::Change { .. } => false,
+            Self::Apply { delta, .. } => ObjectChanges::of(delta).is_some_and(|changes| is_removal(&changes.to_record())),
+            Self::Change { change: Change::UpdateSet { add, .. }, .. } => add.is_empty(),
+            Self::Change { change: Change::UpdateMap { set, add, .. }, .. } => set.is_empty() && add.is_empty(),
+            Self::Change { .. } => false,
         }
     }
 }

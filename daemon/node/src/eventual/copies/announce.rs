@@ -206,7 +206,7 @@ impl AnnouncingStream<'_> {
 
     /// Queues a heartbeat. The watermark is read before the view, so if the served slots changed before that read, the stream ends.
     fn queue_heartbeat(&self) -> bool {
-        let watermark = self.context.watermarks.complete_through();
+        let watermark = self.context.watermarks.current_through();
         self.context.local.view.load().served_fingerprint() == self.served_fingerprint
             && self.context.copies.announcer.queue_heartbeat(self.peer, self.opening, watermark)
     }

@@ -15,6 +15,8 @@ use super::messages::{CompareQuery, CompareResponse};
 use super::pull::{KeyToPull, PullSource};
 use crate::cluster::view::ClusterView;
 use crate::eventual::repair::AntiEntropy;
+use crate::eventual::revalidation::Cause;
+use crate::options::Mutation;
 use crate::wire::ReplicationResponse;
 use crate::wire::error::ExchangeError;
 
@@ -23,8 +25,9 @@ impl AntiEntropy {
     pub(crate) async fn catch_up_after_lapse(self: Arc<Self>, peer: NodeId, through: Sequence) -> ReplicationResponse {
         let mut backoff = self.local.options.resend_pauses();
         tracing::info!(%peer, "a peer trimmed log entries that this node had not received; catching up by anti-entropy");
+        let mut is_cache_current = !self.local.has_cache_rule(Mutation::NoRevalidation);
         loop {
-            match self.try_catch_up(peer).await {
+            match self.try_catch_up(peer, &mut is_cache_current).await {
                 Ok(tally) => {
                     tracing::info!(%peer, keys = tally.keys_pulled, "caught up");
                     return ReplicationResponse::CaughtUp { through };
@@ -35,7 +38,12 @@ impl AntiEntropy {
         }
     }
 
-    async fn try_catch_up(&self, peer: NodeId) -> Result<RepairTally, ExchangeError> {
+    async fn try_catch_up(&self, peer: NodeId, is_cache_current: &mut bool) -> Result<RepairTally, ExchangeError> {
+        // The cache comes first, because the rest fails for as long as the durable budget is full.
+        if !*is_cache_current {
+            self.revalidation.compare(peer, None, Cause::Lapse, self.revalidation.received_from(peer)).await?;
+            *is_cache_current = true;
+        }
         let comparison = self.comparison_with(peer, None, true);
         let mut tally = RepairTally::default();
         let slots: Vec<Slot> = self.differing_slots(&comparison, &mut tally).await?;

@@ -52,6 +52,7 @@ pub(crate) struct AntiEntropy {
     pub(crate) operations: Arc<OperationLog>,
     pub(crate) states: Arc<StateExchange>,
     pub(crate) reads: Arc<ReadPath>,
+    pub(crate) revalidation: Arc<super::revalidation::Revalidation>,
     pub(crate) repair: RepairState,
     pub(crate) store: Store,
 }

@@ -110,6 +110,11 @@ impl AntiEntropy {
             };
             page.entries.retain(|entry| asked.contains(&(entry.ns.clone(), entry.kind, entry.key.clone())) && !is_dead(entry));
             page.entries.retain(|entry| !self.was_swept_after_flush(entry));
+            for entry in &mut page.entries {
+                if let Some(remainder) = self.states.remainder_of(entry) {
+                    entry.record = remainder;
+                }
+            }
             tally.keys_pulled += self.merge_pulled(std::mem::take(&mut page.entries)).await?;
             page
         };
@@ -137,7 +142,7 @@ impl AntiEntropy {
         }
         self.states.check_namespaces(&entries)?;
         self.states.observe_times(&entries)?;
-        let committed = self.store.commit(self.states.merge_set(entries)).await?;
+        let committed = self.states.merge(entries, false).await?;
         let changed = committed.outcomes.iter().filter(|outcome| outcome.taken).count() as u64;
         metrics::counter!("isochrone_repair_keys_pulled_total").increment(changed);
         Ok(changed)

@@ -5,6 +5,9 @@
 //! A change that only adds needs no other node. A change that removes, or that replaces what a client has read, acts on the state that it
 //! *observes* (E5). That state is first fetched like a read in the same session, and is merged into the store in the same commit. If it
 //! cannot be fetched, the change is rejected.
+//!
+//! In a cache, a daemon that is no replica observes before every change. Otherwise it would begin a second state beside the replicas' one,
+//! and a region that has evicted theirs would take it for the whole key (C1).
 
 mod convert;
 
@@ -13,8 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isochrone_command::{Datum, Level, Receipt, Refusal, SessionToken, Source, TypedWrite, TypedWritten};
-use isochrone_ident::{Key, Kind, Namespace, Slot, Version};
+use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version};
 use isochrone_replica::{Causes, Change, ChangeRefused, Record, Session, Stamp, TypedLimits};
+use isochrone_store::internal::ReplicaStore;
 use isochrone_store::{Committed, Durability, KeptAnswer, Placed, RequestKey, Write, WriteError, WriteSet};
 use tokio::time::Instant;
 
@@ -71,15 +75,7 @@ impl WritePath {
         let Some(spec) = view.namespace(&pending.ns) else { return Err(Refusal::NoSuchNamespace(pending.ns)) };
         let PendingChange { ns, kind, key, slot, .. } = &pending;
         let wanted = KeyLookup { spec, slot: *slot, ns, kind: *kind, key, session: &session, deadline };
-        let observed = if convert::needs_observed_state(&pending.change) {
-            self.observe(&view, &wanted, level).await?
-        } else if self.sessions.lacks(&session).is_some() {
-            let wanted = KeyLookup { deadline: deadline.min(Instant::now() + SESSION_WAIT_MAX), ..wanted };
-            // A partitioned region still accepts the change (E5), and responds with what it knows.
-            self.observe(&view, &wanted, level).await.ok().flatten()
-        } else {
-            None
-        };
+        let observed = self.observe_for(&view, &wanted, &pending, level).await?;
         let is_whole = observed.is_some();
         let ended = self.apply_change(&view, &wanted, &pending, observed).await?;
         if level == Level::Quorum {
@@ -124,6 +120,34 @@ impl WritePath {
             fingerprint: command.fingerprint,
             causes: self.sessions.causes(session),
         })
+    }
+
+    /// The state to merge before the change, if it needs one.
+    async fn observe_for(
+        &self,
+        view: &ClusterView,
+        wanted: &KeyLookup<'_>,
+        pending: &PendingChange,
+        level: Level,
+    ) -> Result<Option<Record>, Refusal> {
+        let is_remote_cache = pending.evictable && self.local.has_cache_rules() && !view.reads_here(wanted.spec, wanted.slot);
+        if convert::needs_observed_state(&pending.change) {
+            let observed = self.observe(view, wanted, level).await?;
+            if is_remote_cache {
+                self.states.adopt_replicas_loss(view, wanted.ns, wanted.slot, wanted.deadline).await;
+            }
+            return Ok(observed);
+        }
+        let is_behind = self.sessions.lacks(wanted.session).is_some();
+        if !is_behind && !is_remote_cache {
+            return Ok(None);
+        }
+        let wanted = KeyLookup { deadline: wanted.deadline.min(Instant::now() + SESSION_WAIT_MAX), ..*wanted };
+        // A partitioned region still accepts the change (E5), and responds with what it knows.
+        let observed = self.observe(view, &wanted, level).await.ok().flatten();
+        // What is merged is also replicated, so a daemon that has a base for the change does without.
+        let has_base = !is_behind && self.store.contains(wanted.slot, wanted.ns, wanted.kind, wanted.key);
+        Ok(if has_base { None } else { observed })
     }
 
     /// Fetches the state that a change acts on. Returns `None` if the local store already has it.
@@ -196,7 +220,9 @@ impl WritePath {
 
     fn change_set(&self, pending: &PendingChange, observed: Option<Record>) -> (WriteSet, Version) {
         let now = self.local.now();
-        let version = self.local.stamps.issue(now);
+        let issued = self.local.stamps.issue(now);
+        let announcement = self.announce_removal(pending, issued);
+        let version = if announcement.is_some() { self.local.stamps.issue_untracked(now) } else { issued };
         let stamp = Stamp {
             version,
             actor: self.actors.of(pending.evictable),
@@ -212,20 +238,40 @@ impl WritePath {
             write,
             evictable: pending.evictable,
         };
-        let (limits, causes) = (pending.limits, pending.causes.clone());
-        let change = Write::Change { change: pending.change.clone(), stamp, limits, causes };
+        let write = |change, stamp| Write::Change { change, stamp, limits: pending.limits, causes: pending.causes.clone() };
+        let mut entries = Vec::from_iter(observed.map(|record| place(Write::Merge(record))));
+        entries.extend(announcement.map(|change| place(write(change, Stamp { version: issued, ..stamp }))));
+        entries.push(place(write(pending.change.clone(), stamp)));
         let first = IdempotencyRecord { fingerprint: pending.fingerprint, version };
         let until = now.plus_millis(millis(self.local.options.idempotency_ttl));
         let kept = |key| KeptAnswer { key, until, body: wire::encode(&first), counted: pending.kind == Kind::Counter };
         let set = WriteSet {
-            entries: observed.map(|record| place(Write::Merge(record))).into_iter().chain([place(change)]).collect(),
+            entries,
             log: true,
             answers: pending.request.clone().map(kept).into_iter().collect(),
             facts: vec![(HLC_HIGH, Some(wire::encode(&version.hlc)))],
             durability: if pending.evictable { Durability::Relaxed } else { Durability::AtOnce },
             ..WriteSet::default()
         };
-        (set, version)
+        (set, issued)
+    }
+
+    /// If a removal may be meant for something that the cache has lost, returns the empty change that must precede it. The other replicas
+    /// then drop what this one lacks (C2).
+    fn announce_removal(&self, pending: &PendingChange, version: Version) -> Option<Change> {
+        if !pending.evictable || self.store.lost_through(pending.slot) == Hlc::ZERO || !self.local.has_cache_rules() {
+            return None;
+        }
+        let empty = match &pending.change {
+            Change::UpdateSet { remove, .. } if !remove.is_empty() => Change::UpdateSet { add: Vec::new(), remove: Vec::new() },
+            Change::UpdateMap { remove, .. } if !remove.is_empty() => {
+                Change::UpdateMap { set: Vec::new(), remove: Vec::new(), add: Vec::new(), claim: None }
+            }
+            _ => return None,
+        };
+        // So that it accepts no lost life while the removal is in flight, and a peer that misses the removal learns of it in revalidation.
+        self.store.record_loss(pending.slot, version.hlc.previous());
+        Some(empty)
     }
 
     async fn typed_written(

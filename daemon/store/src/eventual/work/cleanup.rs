@@ -3,13 +3,15 @@
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use isochrone_ident::{Key, Kind, Namespace, Slot, Version, WallMicros};
-use isochrone_replica::Sequence;
+use isochrone_replica::{Record, Sequence};
 
 use super::rows::HeldRecord;
 use super::{CLEANUP_ROWS_MAX, CommitWork};
-use crate::codec::{parse_record_row, record_row, slot_range};
+use crate::codec::{StoredRecord, parse_record_row, record_row, slot_range};
+use crate::eventual::losses::SlotLosses;
+use crate::eventual::memory::BorrowedName;
 use crate::eventual::tables::{RowTable, log_cost, number_of};
-use crate::eventual::write_set::Changed;
+use crate::eventual::write_set::{Changed, Placed, Write};
 
 impl CommitWork<'_> {
     /// Removes a record if it still has exactly this version (E7). Returns whether it did.
@@ -25,6 +27,17 @@ impl CommitWork<'_> {
             None => return Ok(false),
         }
         self.touch(Changed { slot, ns: ns.clone(), kind, key: key.clone(), version, live: false, removed: true });
+        Ok(true)
+    }
+
+    /// Replaces a record if it is still `expected` (C2, C7). Returns whether it did.
+    pub(crate) fn replace(&mut self, placed: &Placed, expected: &Record) -> Result<bool, redb::Error> {
+        self.set_row(placed);
+        let Write::Merge(record) = &placed.write else { return Ok(false) };
+        let is_expected =
+            |stored: Option<StoredRecord<'_>>| stored.is_some_and(|stored| stored.to_record().is_ok_and(|record| record == *expected));
+        let Some((held, true)) = self.inspect_row(is_expected)? else { return Ok(false) };
+        self.put(placed, record, Some(&held));
         Ok(true)
     }
 
@@ -59,14 +72,14 @@ impl CommitWork<'_> {
 
     /// Evicts the oldest evictable records while they exceed their budget (E11), trims the operation log, and drops expired or excess
     /// responses. Each step is bounded. Returns whether work remains.
-    pub(crate) fn clean_up(&mut self, trim_through: Sequence, now: WallMicros) -> Result<bool, redb::Error> {
-        let evicting = self.evict()?;
+    pub(crate) fn clean_up(&mut self, trim_through: Sequence, now: WallMicros, losses: &SlotLosses) -> Result<bool, redb::Error> {
+        let evicting = self.evict(losses)?;
         let trimming = self.trim(trim_through)?;
         let expiring = self.expire_responses(now)?;
         Ok(evicting || trimming || expiring)
     }
 
-    fn evict(&mut self) -> Result<bool, redb::Error> {
+    fn evict(&mut self, losses: &SlotLosses) -> Result<bool, redb::Error> {
         for _ in 0..CLEANUP_ROWS_MAX {
             if self.ledger.evictable_bytes <= self.options.evictable_bytes_max {
                 return Ok(false);
@@ -82,7 +95,11 @@ impl CommitWork<'_> {
             self.batch.remove(RowTable::Evictable, &insertion.to_be_bytes());
             self.fronts.evictable = insertion + 1;
             self.row = row;
-            if self.held()?.is_some_and(|held| held.insertion == Some(insertion)) {
+            if let Some(held) = self.held()?.filter(|held| held.insertion == Some(insertion)) {
+                if let Ok((slot, ns, kind, key)) = parse_record_row(&self.row) {
+                    losses.record(slot, held.version().unwrap_or_default().hlc);
+                    self.merge_into_dirty(slot, BorrowedName::new(&ns, kind, key.as_bytes()))?;
+                }
                 self.remove_row()?;
                 self.meters.evicted.add(1);
             }

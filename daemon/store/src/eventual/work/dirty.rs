@@ -62,6 +62,16 @@ impl CommitWork<'_> {
         Ok(())
     }
 
+    /// Merges the record at `self.row` into the key's dirty object, which would lack its writes once the row is evicted (C1).
+    pub(super) fn merge_into_dirty(&self, slot: Slot, name: BorrowedName<'_>) -> Result<(), redb::Error> {
+        if self.write_back.version_of(slot, name).is_some()
+            && let Some(stored) = self.stored_record()?.filter(|stored| stored.as_object().is_some())
+        {
+            self.write_back.absorb(slot, name, stored);
+        }
+        Ok(())
+    }
+
     /// The record at `self.row`, unless it is corrupt.
     fn stored_record(&self) -> Result<Option<Record>, redb::Error> {
         Ok(self.inspect_row(|stored| stored?.to_record().ok())?.and_then(|(_, record)| record))

@@ -21,6 +21,7 @@ use crate::codec::{CorruptBytes, StoredFact, record_row, seal};
 use crate::{StoreOptions, WriteError};
 use bytes::Bytes;
 use isochrone_ident::{Slot, WallMicros};
+use isochrone_replica::internal::oldest_write;
 
 use decoded::DecodedStates;
 pub(crate) use dirty::Registration;
@@ -168,19 +169,18 @@ impl<'t> CommitWork<'t> {
         let answers = set.answers.iter().map(|kept| (kept.key.as_bytes(), kept.body.len()));
         let learned = set.learned.iter().map(|(key, body, _)| (key.as_bytes(), body.len()));
         let mut durable: u64 = answers.chain(learned).map(|(key, body)| response_cost(key, body + RESPONSE_HEADER_BYTES)).sum();
-        let mut only_deletes = durable == 0;
         for placed in &set.entries {
             let cost = estimate(placed);
             if placed.evictable && cost > self.options.evictable_bytes_max {
                 return Ok(Err(self.full("the value is larger than the budget of evictable data")));
             }
-            durable += if placed.evictable { 0 } else { cost };
-            durable += if set.log { logged_cost(placed) } else { 0 };
-            only_deletes &= placed.write.frees();
+            // The operation log has its own limit, so a full durable budget does not stop a cache (C7).
+            if !placed.evictable {
+                durable += cost + if set.log { logged_cost(placed) } else { 0 };
+            }
         }
         let bound = self.options.durable_bytes_max();
-        let bound = if only_deletes { bound + (bound >> RESERVE_SHIFT) } else { bound };
-        if durable == 0 || self.ledger.durable_bytes() + durable <= bound {
+        if durable == 0 || self.ledger.durable_bytes() + durable <= bound || self.fits_as_removals(set)? {
             return Ok(Ok(()));
         }
         let replaced = self.replaced_bytes(set)?;
@@ -188,6 +188,22 @@ impl<'t> CommitWork<'t> {
             return Ok(Ok(()));
         }
         Ok(Err(self.full("durable data has used up its disk budget")))
+    }
+
+    /// Whether the set only deletes and removes, and fits in the reserve. A delete of a stored key always does (C7).
+    fn fits_as_removals(&mut self, set: &WriteSet) -> Result<bool, redb::Error> {
+        let mut only_shrinks = true;
+        for placed in set.entries.iter().filter(|placed| !placed.evictable) {
+            if !placed.write.frees() {
+                return Ok(false);
+            }
+            self.set_row(placed);
+            let is_delete = matches!(&placed.write, Write::Merge(record) if oldest_write(record).is_none());
+            only_shrinks &= is_delete && self.held()?.is_some();
+        }
+        let bound = self.options.durable_bytes_max();
+        let has_reserve = self.ledger.durable_bytes() - self.ledger.log_bytes < bound + (bound >> RESERVE_SHIFT);
+        Ok(!set.entries.is_empty() && (only_shrinks || has_reserve))
     }
 
     fn full(&self, why: &str) -> WriteError {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use isochrone_ident::{Kind, Version};
+use isochrone_replica::internal::ObjectChanges;
 use isochrone_replica::{Applied, Causes, Change, ChangeRefused, Conflict, Delta, Record, Stamp, State, Typed, TypedLimits, Upkeep};
 
 use super::CommitWork;
@@ -147,6 +148,12 @@ fn decide<'s>(placed: &'s Placed, held: Option<&StoredRecord<'_>>, decoded: &Dec
         Write::Merge(record) if is_of_another_kind(record, placed.kind) => EntryVerdict::Contradicts(Conflict(record.version)),
         Write::Merge(record) => merge(record, held),
         Write::Apply { version, delta, .. } if delta.kind() != placed.kind => EntryVerdict::Contradicts(Conflict(*version)),
+        Write::Apply { delta, causes, .. } if let Some(changes) = ObjectChanges::of(delta) => {
+            match held.and_then(|held| held.to_record().ok()).filter(|held| changes.builds_on(held)) {
+                Some(held) => merge_decoded(changes.to_record().caused_by(causes.clone()), &held),
+                None => EntryVerdict::Gap,
+            }
+        }
         Write::Apply { version, delta, causes } => apply(*version, delta, &typed()).caused_by(held, causes.as_ref()),
         Write::Prune(upkeep) => prune(*upkeep, typed()).caused_by(held, None),
         Write::Change { change: asked, stamp, limits, causes } => {
@@ -172,8 +179,12 @@ fn merge<'s>(record: &'s Record, held: Option<&StoredRecord<'_>>) -> EntryVerdic
         return EntryVerdict::put_unchanged(record);
     }
     let Ok(held) = held.to_record() else { return EntryVerdict::put_unchanged(record) };
-    match held.clone().merge(record.clone()) {
-        Ok(merged) if merged == held => EntryVerdict::Keep,
+    merge_decoded(record.clone(), &held)
+}
+
+fn merge_decoded(record: Record, held: &Record) -> EntryVerdict<'static> {
+    match held.clone().merge(record) {
+        Ok(merged) if merged == *held => EntryVerdict::Keep,
         Ok(merged) => EntryVerdict::put(merged),
         Err(conflict) => EntryVerdict::Contradicts(conflict),
     }

@@ -1,0 +1,190 @@
+//! Turns the operation log into the batches of one replication stream (E5).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use isochrone_ident::{Hlc, NodeId, Slot, Version};
+use isochrone_replica::internal::{Loss, ObjectChanges};
+use isochrone_replica::{Causes, Record, Sequence, is_object_version};
+use isochrone_store::internal::ReplicaStore;
+use isochrone_store::{Logged, RequestKey};
+
+use super::log::OperationLog;
+use super::pull::RecordName;
+use crate::options::Mutation;
+use crate::wire::error::ExchangeError;
+use crate::wire::{AnsweredRequest, ItemBody, ReplicationItem};
+
+/// Operations read from the log at a time.
+const LOG_PAGE: usize = 512;
+/// The number of large Redis objects for which a stream remembers what it has sent.
+const SENT_OBJECTS_MAX: usize = 1024;
+/// A batch ends once the records that were read for it reach this size, even if their changes are small.
+const READ_BYTES_MAX: usize = 2 << 20;
+/// A write of this age was held up by an outage.
+const LATE_MS: u64 = 3_000;
+
+/// The next batch for a peer.
+pub(super) struct GatheredBatch {
+    /// The last operation that it covers.
+    pub(super) through: Sequence,
+    pub(super) items: Vec<ReplicationItem>,
+    pub(super) answers: Vec<AnsweredRequest>,
+}
+
+pub(super) struct BatchBuilder<'a> {
+    log: &'a OperationLog,
+    peer: NodeId,
+    /// The last write of this node that was sent for each large Redis object.
+    sent_objects: BTreeMap<RecordName, Hlc>,
+    read_bytes: usize,
+}
+
+fn name_of(logged: &Logged) -> RecordName {
+    (logged.ns.clone(), logged.kind, logged.key.clone())
+}
+
+impl<'a> BatchBuilder<'a> {
+    pub(super) const fn new(log: &'a OperationLog, peer: NodeId) -> Self {
+        Self { log, peer, sent_objects: BTreeMap::new(), read_bytes: 0 }
+    }
+
+    /// Builds the batch after `sent`, in log order. A value or counter appears once, with its current state. A set, map or register
+    /// appears once per write, because replicas apply those in order (E2). A read error ends the stream, so no write is skipped.
+    pub(super) fn next(&mut self, sent: Sequence) -> Result<GatheredBatch, ExchangeError> {
+        let local = &self.log.local;
+        let page = self.log.store.log_after(sent, LOG_PAGE)?;
+        // After the page, so that the view is no older than any write in it (N2).
+        let view = local.view.load_full();
+        let is_needed = |logged: &Logged, peer| !view.is_removed(&logged.ns) && view.receives_writes(peer, &logged.ns, logged.slot);
+        let mut unsent: BTreeMap<RecordName, Vec<Version>> = BTreeMap::new();
+        for logged in page.operations.iter().filter(|logged| logged.delta.is_none() && is_needed(logged, self.peer)) {
+            unsent.entry(name_of(logged)).or_default().push(logged.version);
+        }
+        let mut gathered = GatheredBatch { through: sent, items: Vec::new(), answers: Vec::new() };
+        let mut causes = BTreeMap::new();
+        let mut bytes = 0;
+        self.read_bytes = 0;
+        for logged in page.operations {
+            let name = name_of(&logged);
+            let adds_item = logged.delta.is_some() || unsent.contains_key(&name);
+            if bytes >= local.options.batch_bytes || (adds_item && self.read_bytes >= READ_BYTES_MAX) {
+                return Ok(gathered);
+            }
+            gathered.through = logged.sequence;
+            if !is_needed(&logged, self.peer) {
+                continue;
+            }
+            if let Some(request) = &logged.request {
+                gathered.answers.extend(self.stored_response(request)?);
+            }
+            let is_cache = view.is_evictable(&logged.ns) && local.has_cache_rules();
+            let bodies = if logged.delta.is_some() {
+                self.delta_items(logged, is_cache, &mut causes)?
+            } else if let Some(versions) = unsent.remove(&name) {
+                self.state_items(logged.slot, &name, &versions, is_cache)?
+            } else {
+                continue;
+            };
+            for what in bodies.into_iter().flatten() {
+                let item = ReplicationItem { ns: name.0.clone(), kind: name.1, key: name.2.clone(), what };
+                bytes += item.bytes();
+                gathered.items.push(item);
+            }
+        }
+        gathered.through = gathered.through.max(page.through);
+        Ok(gathered)
+    }
+
+    fn loss(&self, slot: Slot) -> Loss {
+        Loss { through: self.log.store.lost_through(slot), settled: self.log.watermarks.settled() }
+    }
+
+    /// A logged delta. An invalidation precedes it if it was meant to remove what this cache has lost (C2).
+    fn delta_items(
+        &self,
+        logged: Logged,
+        is_cache: bool,
+        causes: &mut BTreeMap<RecordName, Option<Arc<Causes>>>,
+    ) -> Result<[Option<ItemBody>; 2], ExchangeError> {
+        let name = name_of(&logged);
+        let Logged { slot, ns, kind, key, version, delta: Some(delta), .. } = logged else { return Ok([None, None]) };
+        let store = &self.log.store;
+        if !causes.contains_key(&name) {
+            causes.insert(name.clone(), store.causes(slot, &ns, kind, key.as_bytes())?);
+        }
+        let missed = if is_cache { self.loss(slot).missed_by(&delta, || store.peek(slot, &ns, kind, key.as_bytes()).ok()?) } else { None };
+        let invalidation = missed.map(|at| ItemBody::Invalidate { node: self.log.local.id(), at });
+        Ok([invalidation, Some(ItemBody::Delta { version, delta, causes: causes[&name].clone() })])
+    }
+
+    /// The current state of a key, for its logged writes of these versions. An invalidation precedes it if it has lost one of them (C2).
+    fn state_items(
+        &mut self,
+        slot: Slot,
+        name: &RecordName,
+        versions: &[Version],
+        is_cache: bool,
+    ) -> Result<[Option<ItemBody>; 2], ExchangeError> {
+        let (ns, kind, key) = name;
+        let local = &self.log.local;
+        let last = versions.last().copied().unwrap_or_default();
+        let was_sent = self.sent_objects.get(name).is_some_and(|sent| last.hlc <= *sent);
+        if was_sent && !is_cache {
+            return Ok([None, None]);
+        }
+        let record = self.log.store.get(slot, ns, *kind, key.as_bytes())?;
+        self.read_bytes += record.as_ref().map_or(0, Record::bytes);
+        let mut invalidation = None;
+        if is_cache && !local.options.has_planted_bug(Mutation::SkipLostWrites) {
+            let loss = self.loss(slot);
+            if let Some(lost) = versions.iter().filter(|version| loss.includes(**version, record.as_ref())).max() {
+                // An object's version may be that of another node's later write.
+                let node = if is_object_version(*lost) { local.id() } else { lost.node };
+                invalidation = Some(ItemBody::Invalidate { node, at: lost.hlc });
+                // More lost writes may follow in the log. The new state would hide that the peer lacks them, so it waits for its own entry.
+                if *lost == last {
+                    return Ok([invalidation, None]);
+                }
+            }
+        }
+        let Some(record) = record else { return Ok([invalidation, None]) };
+        // A cache may have lost the other parts of a counter.
+        let own_part = if is_cache { None } else { record.as_typed().and_then(|typed| typed.part_of(local.id())) };
+        let body = match own_part {
+            Some(delta) => ItemBody::Delta { version: last, delta, causes: record.causes },
+            None => self.unsent_part(name, record, last),
+        };
+        Ok([invalidation, Some(body)])
+    }
+
+    /// Reduces a large Redis object to what has changed since this stream last sent it, or since the peer certainly had it (R1).
+    fn unsent_part(&mut self, name: &RecordName, record: Record, logged: Version) -> ItemBody {
+        let Some(object) = record.as_object().filter(|object| !object.is_small()) else {
+            return ItemBody::State(record);
+        };
+        let me = self.log.local.id();
+        if self.sent_objects.len() >= SENT_OBJECTS_MAX {
+            self.sent_objects.clear();
+        }
+        let sent = self.sent_objects.insert(name.clone(), object.latest_of(me).unwrap_or_default()).unwrap_or_default();
+        let since = sent.max(self.log.watermarks.delivered_through());
+        if !self.log.local.has_cache_rule(Mutation::ChangesWithoutBase) {
+            return ItemBody::State(Record::of_object(object.changes_since(me, since)).caused_by(record.causes.clone()));
+        }
+        // If the write extends the deadline, the peer may have dropped the key by now. Sending it whole saves the pull.
+        if sent == Hlc::ZERO && object.deadline().is_some() && logged.hlc.wall().plus_millis(LATE_MS) < self.log.local.now() {
+            return ItemBody::State(record);
+        }
+        match ObjectChanges::since(object, me, since) {
+            Some(delta) => ItemBody::Delta { version: record.version, delta, causes: record.causes },
+            None => ItemBody::State(record),
+        }
+    }
+
+    fn stored_response(&self, request: &RequestKey) -> Result<Option<AnsweredRequest>, ExchangeError> {
+        let kept = self.log.store.kept_answer(request)?;
+        Ok(kept.map(|(answer, until)| AnsweredRequest { request: Bytes::copy_from_slice(request.as_bytes()), answer, until }))
+    }
+}

@@ -1,0 +1,120 @@
+//! What this daemon's cache has lost, and what it must therefore drop or must not store (C1, C2).
+
+use std::time::Duration;
+
+use isochrone_gossip::Call;
+use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot};
+use isochrone_replica::internal::{Loss, oldest_write, without_lives_through};
+use isochrone_replica::{Entry, Record};
+use isochrone_store::Placed;
+use isochrone_store::internal::ReplicaStore;
+use tokio::time::Instant;
+
+use super::merge::{RecordToDrop, StateExchange};
+use super::pull::RecordName;
+use super::revalidation::listing::RevalidationRequest;
+use crate::cluster::view::ClusterView;
+use crate::options::Mutation;
+use crate::wire;
+use crate::wire::error::ExchangeError;
+
+/// An eviction fails if the key is written at the same moment.
+const EVICTION_ATTEMPTS: usize = 16;
+const LOSS_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl StateExchange {
+    /// The record of an evictable key. One that cannot be read counts as lost.
+    pub(super) fn cached(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &Key) -> Option<Record> {
+        self.store.peek(slot, ns, kind, key.as_bytes()).unwrap_or_else(|_| {
+            self.store.record_loss(slot, self.local.stamps.last());
+            None
+        })
+    }
+
+    /// Call this after reading the key.
+    pub(super) fn loss(&self, slot: Slot) -> Loss {
+        let is_ignored = self.local.options.has_planted_bug(Mutation::IgnoreLosses);
+        Loss { through: if is_ignored { Hlc::ZERO } else { self.store.lost_through(slot) }, settled: self.watermarks.settled() }
+    }
+
+    /// At a daemon that is no replica, records what the nearest replica has lost as its own loss. Call it after reading the key there.
+    pub(super) async fn adopt_replicas_loss(&self, view: &ClusterView, ns: &Namespace, slot: Slot, deadline: Instant) {
+        let request = wire::encode(&RevalidationRequest::Loss(slot));
+        for replica in self.local.mesh.rank(&view.replicas(ns, slot).read) {
+            let timeout = LOSS_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
+            let response = self.local.mesh.ask(replica, Call::new(wire::REVALIDATE, request.clone(), timeout)).await;
+            if let Ok(Ok(through)) = response.map(|bytes| wire::read::<Hlc>(&bytes))
+                && self.observe_latest(Some(through)).is_ok()
+            {
+                return self.store.record_loss(slot, through);
+            }
+        }
+    }
+
+    /// What to store for another node's state of an evictable key, if anything.
+    pub(super) fn admit(&self, slot: Slot, held: Option<&Record>, record: Record) -> Option<Record> {
+        let loss = self.loss(slot);
+        if record.kind() == Kind::Value {
+            return loss.admit(held, record);
+        }
+        if loss.may_be_revived_by(held, &record) {
+            self.store.record_loss(slot, record.version.hlc);
+            return None;
+        }
+        Some(record)
+    }
+
+    /// The keys that would be outdated, because [`Self::admit`] rejects their entries.
+    pub(super) fn outdated_by(&self, entries: &[Entry]) -> Vec<(RecordName, Hlc)> {
+        let mut keys = Vec::new();
+        for Entry { ns, kind, key, record } in entries {
+            if *kind == Kind::Value || !self.local.has_cache_rules() || !self.local.view.load().is_evictable(ns) {
+                continue;
+            }
+            let slot = ClusterView::slot(ns, key.as_bytes());
+            let held = self.cached(slot, ns, *kind, key);
+            if held.is_some() && self.loss(slot).may_be_revived_by(held.as_ref(), record) {
+                keys.push(((ns.clone(), *kind, key.clone()), record.version.hlc));
+            }
+        }
+        keys
+    }
+
+    /// Like [`Self::evict`], but a set or map keeps what a client began later, as it does in that client's region. Otherwise two regions
+    /// that remove from one key would keep evicting it from each other.
+    pub(super) async fn drop_lost_lives(&self, keys: &[(RecordName, Hlc)]) -> Result<(), ExchangeError> {
+        let mut remainders = Vec::new();
+        for ((ns, kind, key), through) in keys {
+            let slot = ClusterView::slot(ns, key.as_bytes());
+            self.store.record_loss(slot, *through);
+            let Some(held) = self.cached(slot, ns, *kind, key) else { continue };
+            if let Some(record) = without_lives_through(&held, *through) {
+                remainders.push((Placed::merging(slot, Entry { ns: ns.clone(), kind: *kind, key: key.clone(), record }, true), held));
+            }
+        }
+        if !remainders.is_empty() {
+            self.store.replace(remainders).await?;
+        }
+        self.evict(keys).await.map(drop)
+    }
+
+    /// Evicts each key that has contents from up to its time. Returns how many had.
+    pub(super) async fn evict(&self, keys: &[(RecordName, Hlc)]) -> Result<usize, ExchangeError> {
+        let outdated = |((ns, kind, key), through): &(RecordName, Hlc)| {
+            let slot = ClusterView::slot(ns, key.as_bytes());
+            self.store.record_loss(slot, *through);
+            let held = self.cached(slot, ns, *kind, key).filter(|held| oldest_write(held).is_some_and(|oldest| oldest <= *through))?;
+            self.store.record_loss(slot, held.version.hlc);
+            Some((slot, ns.clone(), *kind, key.clone(), held.version))
+        };
+        let mut count = 0;
+        for _ in 0..EVICTION_ATTEMPTS {
+            let records: Vec<RecordToDrop> = keys.iter().filter_map(outdated).collect();
+            count = count.max(records.len());
+            if records.is_empty() || records.len() as u64 == self.store.forget(records).await? {
+                return Ok(count);
+            }
+        }
+        Err(ExchangeError::Unavailable("a key kept changing while it was evicted"))
+    }
+}

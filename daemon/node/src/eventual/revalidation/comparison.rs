@@ -1,0 +1,202 @@
+//! The requester's side: pulls the entries that a peer has newer, and evicts those that the peer cannot vouch for.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use isochrone_config::Retention;
+use isochrone_gossip::{Call, Traffic};
+use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId};
+use isochrone_replica::internal::oldest_write;
+use isochrone_replica::supersedes;
+use isochrone_store::WriteError;
+use isochrone_store::internal::ReplicaStore;
+use serde::de::DeserializeOwned;
+
+use super::Revalidation;
+use super::listing::{KEYS_AT_ONCE, RevalidationRequest, VersionPage, VersionQuery};
+use crate::cluster::view::ClusterView;
+use crate::eventual::pull::RecordName;
+use crate::wire;
+use crate::wire::error::ExchangeError;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Why a cache is compared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// The peer's log has lapsed.
+    Lapse,
+    /// This daemon has crashed, or another member is gone.
+    Crash,
+    /// An operator asked for it. No write is known to be missing, so only the keys that both hold are compared, in both directions.
+    Repair,
+}
+
+/// The numbers of keys in a comparison.
+#[derive(Debug, Default)]
+pub(crate) struct CacheTally {
+    pub(crate) compared: u64,
+    pub(crate) pulled: u64,
+    pub(crate) pushed: u64,
+    evicted: usize,
+}
+
+/// What to do about a page. Each key comes with the time up to which this daemon's contents are outdated.
+#[derive(Default)]
+struct Differences {
+    to_evict: Vec<(RecordName, Hlc)>,
+    to_pull: Vec<(RecordName, Hlc)>,
+    /// This daemon wrote them before its crash, so it must replicate them.
+    to_recover: Vec<(RecordName, Hlc)>,
+    to_push: Vec<RecordName>,
+}
+
+impl Revalidation {
+    /// Compares one evictable namespace, or all of them, with a peer. This daemon has all writes up to `since`. The result is on disk.
+    pub(crate) async fn compare(
+        self: &Arc<Self>,
+        peer: NodeId,
+        only: Option<&Namespace>,
+        cause: Cause,
+        since: Hlc,
+    ) -> Result<CacheTally, ExchangeError> {
+        let view = self.local.view.load_full();
+        let caches =
+            view.spec.namespaces().filter(|spec| spec.keeping == Retention::Evictable && only.is_none_or(|only| *only == spec.name));
+        let mut total = CacheTally::default();
+        for ns in Vec::from_iter(caches.map(|spec| spec.name.clone())) {
+            let kinds = Kind::ALL.map(|kind| self.compare_pages(peer, VersionQuery { ns: ns.clone(), kind, after: None, since }, cause));
+            for tally in try_join_all(kinds).await? {
+                total.compared += tally.compared;
+                total.pulled += tally.pulled;
+                total.pushed += tally.pushed;
+                total.evicted += tally.evicted;
+            }
+        }
+        self.store.sync().await?;
+        tracing::info!(%peer, ?cause, pulled = total.pulled, evicted = total.evicted, "revalidated the cache");
+        Ok(total)
+    }
+
+    async fn compare_pages(self: &Arc<Self>, peer: NodeId, mut query: VersionQuery, cause: Cause) -> Result<CacheTally, ExchangeError> {
+        let mut tally = CacheTally::default();
+        loop {
+            let mut page: VersionPage = self.call(peer, &RevalidationRequest::List(query.clone())).await?;
+            let next = page.next.clone();
+            if next.is_some() && next <= query.after {
+                return Err(ExchangeError::Protocol("the listing does not advance"));
+            }
+            // A daemon that is no replica would vouch for nothing.
+            let view = self.local.view.load_full();
+            page.losses.retain(|slot, _| cause == Cause::Lapse || (cause == Cause::Crash && view.is_full(peer, &query.ns, *slot)));
+            self.states.observe_latest(page.losses.values().copied().max())?;
+            tally.compared += page.rows.len() as u64;
+            let requester = Arc::clone(self);
+            let asked = query.clone();
+            let differences = self.local.run_blocking(move || requester.differences(&asked, &page, cause)).await?;
+            for keys in differences.to_evict.chunks(KEYS_AT_ONCE) {
+                tally.evicted += self.states.evict(keys).await?;
+            }
+            tally.pulled += self.pull(peer, &differences.to_recover, true).await?;
+            tally.pulled += self.pull(peer, &differences.to_pull, false).await?;
+            for names in differences.to_push.chunks(KEYS_AT_ONCE) {
+                tally.pushed += self.call::<u64>(peer, &RevalidationRequest::Pull(names.to_vec())).await?;
+            }
+            if next.is_none() {
+                return Ok(tally);
+            }
+            query.after = next;
+        }
+    }
+
+    fn differences(&self, query: &VersionQuery, page: &VersionPage, cause: Cause) -> Result<Differences, ExchangeError> {
+        let VersionQuery { ns, kind, since, .. } = query;
+        let view = self.local.view.load_full();
+        // An older write of another member may still arrive for a key that the peer has lost.
+        for (slot, at) in &page.losses {
+            self.store.record_loss(*slot, *at);
+        }
+        let mut differences = Differences { to_evict: self.unconfirmed(query, page)?, ..Differences::default() };
+        for (key, row) in page.rows.iter().filter(|(_, row)| row.version.hlc > *since) {
+            let slot = ClusterView::slot(ns, key.as_bytes());
+            let name = (ns.clone(), *kind, key.clone());
+            let held = self.states.cached(slot, ns, *kind, key).map(|held| held.version);
+            // Two sets with one version may differ in older writes.
+            let includes = |one, other| *kind == Kind::Value && supersedes(one, other);
+            let is_replica = view.needs_writes(self.local.id(), ns, slot);
+            if cause == Cause::Repair && is_replica && held.is_some_and(|held| !includes(row.version, held)) {
+                differences.to_push.push(name.clone());
+            }
+            if held.is_some_and(|held| includes(held, row.version)) {
+                continue;
+            }
+            if cause != Cause::Repair && row.requesters_write.is_some_and(|at| *since < at && at < self.started) {
+                differences.to_recover.push((name, row.version.hlc));
+            } else if is_replica && (held.is_some() || (cause != Cause::Repair && row.version.hlc > self.store.lost_through(slot))) {
+                differences.to_pull.push((name, row.version.hlc));
+            }
+        }
+        Ok(differences)
+    }
+
+    /// This daemon's keys in the range of the page, of which the peer may have lost a later write.
+    fn unconfirmed(&self, query: &VersionQuery, page: &VersionPage) -> Result<Vec<(RecordName, Hlc)>, ExchangeError> {
+        let VersionQuery { ns, kind, .. } = query;
+        let mut keys = Vec::new();
+        let mut after = query.after.clone();
+        let is_in_range = |key: &Key| page.next.as_ref().is_none_or(|last| key <= last);
+        let has_loss = |key: &Key| page.losses.contains_key(&ClusterView::slot(ns, key.as_bytes()));
+        while !page.losses.is_empty() {
+            let listing = self.store.list(ns, *kind, b"", after.as_ref().map(Key::as_bytes), KEYS_AT_ONCE, &has_loss)?;
+            for listed in listing.items.into_iter().filter(|listed| listed.live && is_in_range(&listed.key)) {
+                let slot = ClusterView::slot(ns, listed.key.as_bytes());
+                let confirmed_from = page.rows.get(&listed.key).and_then(|row| row.oldest).unwrap_or(Hlc(u64::MAX));
+                let through = page.losses[&slot].min(confirmed_from).previous();
+                if self.states.cached(slot, ns, *kind, &listed.key).as_ref().and_then(oldest_write).is_some_and(|oldest| oldest <= through)
+                {
+                    keys.push(((ns.clone(), *kind, listed.key), through));
+                }
+            }
+            after = listing.next.filter(is_in_range);
+            if after.is_none() {
+                break;
+            }
+        }
+        Ok(keys)
+    }
+
+    /// Pulls keys, and evicts those that the peer has lost meanwhile. With `log`, it replicates them. Returns the number that changed.
+    pub(super) async fn pull(&self, peer: NodeId, mut keys: &[(RecordName, Hlc)], log: bool) -> Result<u64, ExchangeError> {
+        let mut changed = 0;
+        while !keys.is_empty() {
+            let names: Vec<RecordName> = keys.iter().take(KEYS_AT_ONCE).map(|(name, _)| name.clone()).collect();
+            let mut page = self.states.pull_page(peer, &names, Traffic::Bulk).await?;
+            let (covered, rest) = keys.split_at(page.looked_at);
+            keys = rest;
+            page.entries.retain(|entry| self.local.view.load().is_evictable(&entry.ns));
+            self.states.observe_times(&page.entries)?;
+            let mut found: BTreeSet<Key> = page.entries.iter().map(|entry| entry.key.clone()).collect();
+            match self.states.merge(page.entries, log).await {
+                Ok(committed) => {
+                    changed += committed.outcomes.iter().filter(|outcome| outcome.taken).count() as u64;
+                    if let Some(sequence) = committed.outcomes.iter().filter_map(|outcome| outcome.logged).max() {
+                        self.operations.logged(sequence);
+                    }
+                }
+                // One of them is larger than this cache.
+                Err(ExchangeError::Write(WriteError::Full(_))) => found.clear(),
+                Err(error) => return Err(error),
+            }
+            let missing: Vec<_> = covered.iter().filter(|((_, _, key), _)| !found.contains(key)).cloned().collect();
+            self.states.evict(&missing).await?;
+        }
+        Ok(changed)
+    }
+
+    async fn call<T: DeserializeOwned>(&self, peer: NodeId, request: &RevalidationRequest) -> Result<T, ExchangeError> {
+        let call = Call { class: Traffic::Bulk, ..Call::new(wire::REVALIDATE, wire::encode(request), CALL_TIMEOUT) };
+        wire::read(&self.local.mesh.ask(peer, call).await?)
+    }
+}

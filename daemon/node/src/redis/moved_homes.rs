@@ -1,0 +1,72 @@
+//! The hand-over when a new placement moves a slot's home in this region (C3).
+//!
+//! ```text
+//!   commands on the slot wait ──> Switch: the region's daemons adopt the placement, and finish their earlier batches
+//!                             ──> the new home catches up ──> the commands continue
+//! ```
+//!
+//! The new home does this. If the region is left without a replica, each of its daemons does it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use isochrone_config::NamespaceSpec;
+use isochrone_ident::{NodeId, Slot};
+use isochrone_placement::Placement;
+use tokio::time::Instant;
+
+use super::RedisPath;
+use super::hand_over::STEP_TIMEOUT;
+use super::messages::HandOverStep;
+use crate::cluster::view::ClusterView;
+use crate::options::Mutation;
+
+impl RedisPath {
+    /// Whether commands on the slot must wait at this daemon.
+    pub(super) fn is_home_moving(&self, view: &ClusterView, spec: &NamespaceSpec, slot: Slot) -> bool {
+        let earlier = self.state.handed_over.load();
+        !Arc::ptr_eq(&earlier, &view.placement) && !self.new_homes(view, &earlier, spec.replicas.into(), slot).is_empty()
+    }
+
+    /// The replicas whose catching up this daemon must wait for. Empty unless it is the slot's new home, or its region has lost the slot.
+    fn new_homes(&self, view: &ClusterView, earlier: &Placement, replicas: usize, slot: Slot) -> Vec<NodeId> {
+        let home_in = |placement: &Placement| placement.eventual.read_set(slot).take(replicas).find(|node| self.is_in_region(view, *node));
+        match (home_in(earlier), home_in(&view.placement)) {
+            (old, Some(new)) if old != Some(new) && new == self.local.id() => vec![new],
+            (Some(_), None) => view.placement.eventual.read_set(slot).take(replicas).collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Runs the hand-over for each new placement. Runs forever.
+    pub(crate) async fn follow_moved_homes(self: Arc<Self>) {
+        let mut changed = self.local.view_changed.subscribe();
+        loop {
+            let view = self.local.view.load_full();
+            let earlier = self.state.handed_over.load_full();
+            if !Arc::ptr_eq(&earlier, &view.placement) && self.local.has_cache_rule(Mutation::MoveWithoutHandOver) {
+                let mut homes = BTreeSet::new();
+                for replicas in view.replica_counts() {
+                    homes.extend(Slot::all().flat_map(|slot| self.new_homes(&view, &earlier, replicas, slot)));
+                }
+                if !homes.is_empty() {
+                    self.hand_over_to(homes, &view).await;
+                }
+            }
+            self.state.handed_over.store(Arc::clone(&view.placement));
+            if changed.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn hand_over_to(&self, mut homes: BTreeSet<NodeId>, view: &ClusterView) {
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        let neighbours = self.connected_peers().into_iter().filter(|peer| self.is_in_region(view, *peer)).collect();
+        self.call_all::<()>(neighbours, HandOverStep::Switch(view.applied), deadline).await;
+        self.state.away.finish_earlier_batches(deadline).await;
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        let writers = if homes.remove(&self.local.id()) { self.connected_peers() } else { BTreeSet::new() };
+        tokio::join!(biased; self.catch_up(writers, deadline), self.call_all::<bool>(homes, HandOverStep::CatchUp, deadline));
+    }
+}

@@ -1,0 +1,103 @@
+//! `DEL` of a set, a sorted set, or a key whose type is unknown because it is missing (C5).
+//!
+//! Applications keep indexes in sets. They read the members, delete those keys, and delete the set, so a member that they never saw must
+//! stay. A string or a hash is deleted by time, as by a tombstone.
+
+use isochrone_ident::{Hlc, NodeId};
+
+use super::element::Dot;
+use super::{CollectionKind, EditStamp, RedisObject, after};
+use crate::Record;
+
+/// The deletes of an object since its base.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Deletion {
+    pub(super) latest: Option<Dot>,
+    /// The time up to which a deleter had received each node's writes, in the order of nodes.
+    pub(super) received: Vec<(NodeId, Hlc)>,
+}
+
+impl Deletion {
+    /// Whether it removes a part of a collection or, with `None`, of a string.
+    pub(super) fn removes(&self, kind: Option<CollectionKind>, dot: Dot) -> bool {
+        match kind {
+            None | Some(CollectionKind::Hash) => Some(dot) < self.latest,
+            Some(_) => self.received.iter().any(|&(node, at)| node == dot.node && dot.at <= at),
+        }
+    }
+
+    pub(super) fn reset_to(&mut self, cut: Dot) {
+        self.latest = self.latest.filter(|latest| *latest >= cut);
+        self.received.retain(|&(node, at)| Dot { at, node } >= cut);
+    }
+
+    fn joined(&self, other: &Self) -> Self {
+        let mut received = [&self.received[..], &other.received].concat();
+        received.sort_unstable_by_key(|&(node, at)| (node, std::cmp::Reverse(at)));
+        received.dedup_by_key(|(node, _)| *node);
+        Self { latest: self.latest.max(other.latest), received }
+    }
+}
+
+/// The writes that a replica has received, whether or not it still stores them.
+#[derive(Debug, Clone, Default)]
+pub struct Received {
+    /// Those of all nodes up to this time.
+    pub from_all: Hlc,
+    /// Those of the key's replicas, each up to its own time.
+    pub from_replicas: Vec<(NodeId, Hlc)>,
+}
+
+/// Deletes a key at a replica, in cluster format 4. A cache may have lost the key's writes up to `lost_through`.
+#[must_use]
+pub fn delete(held: Option<Record>, stamp: &EditStamp, lost_through: Hlc, received: impl FnOnce() -> Received) -> Record {
+    let object = held.as_ref().and_then(RedisObject::of_record);
+    if object.is_some_and(|object| object.is_string() || object.collection_kind() == Some(CollectionKind::Hash)) {
+        return Record::tombstone(stamp.version);
+    }
+    let dot = Dot::of(stamp.version);
+    Record::changed(held, |object| {
+        object.begin_after_loss(lost_through);
+        object.note_write(dot.node, dot.at);
+        let mut deletion = Deletion { latest: Some(dot), received: object.writers().collect() };
+        if object.lost_through > object.base.hlc {
+            let Received { from_all, from_replicas } = received();
+            deletion.received.extend(from_replicas.into_iter().map(|(node, at)| (node, at.min(object.lost_through))));
+            object.reset_to(after(from_all.min(object.lost_through)));
+            deletion.reset_to(Dot::of(object.base));
+        }
+        object.apply_deletion(&deletion);
+        // These members came through a third node, and may have overtaken earlier ones of their writer.
+        object.elements.clone().for_each(&mut |item| {
+            let mut element = item.element.clone();
+            element.remove(dot.at);
+            object.elements.insert(item.kind, item.name.clone(), element);
+        });
+        // A stub would also drop the members that were never received.
+        object.is_stub = false;
+    })
+}
+
+impl RedisObject {
+    /// Merges other deletes, and discards what they remove.
+    pub(super) fn apply_deletion(&mut self, other: &Deletion) {
+        let deletion = self.deletion.joined(other);
+        if deletion == self.deletion {
+            return;
+        }
+        if deletion.removes(None, Dot::of(self.base)) {
+            self.string = None;
+        }
+        self.counter = self.counter.filtered(|dot, _| !deletion.removes(None, dot));
+        self.elements = self.elements.filtered(&|kind, dot, _| !deletion.removes(Some(kind), dot));
+        self.elements.prune(self.settled);
+        self.deletion = deletion;
+    }
+}
+
+/// Whether the latest write of a record deleted the key or removed an element. A full store accepts such a record (C7).
+#[must_use]
+pub fn is_removal(record: &Record) -> bool {
+    let Some(object) = record.as_object() else { return record.state == crate::State::Tombstone };
+    !object.exists() || object.elements.changed_since(record.version.hlc.previous()).removed_count() > 0
+}
