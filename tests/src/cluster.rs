@@ -10,7 +10,7 @@ use isochrone_edge::caches::CacheHook;
 use isochrone_edge::{Api, Auth, Backend, DepartureOrder, EdgeLimits, LifecycleOperator, Operator};
 use isochrone_gossip::certs;
 use isochrone_gossip::{Credentials, MeshOptions, PeerIdentity};
-use isochrone_ident::{ClusterName, Namespace, NodeId, Slot};
+use isochrone_ident::{Namespace, NodeId, Slot};
 use isochrone_node::{Environment, Hooks, Node, NodeOptions, NodeParts, OriginHook, SteadyClock, WallClock};
 use isochrone_placement::Capacity;
 use isochrone_proxy::Proxy;
@@ -190,8 +190,8 @@ pub(crate) async fn parts(shared: &Arc<Shared>, me: usize) -> Result<NodeParts, 
     let disks = lock(&shared.disks)[me].clone();
     let clock = SteadyClock::new(shared.wall(me));
     let environment = environment(shared, me, clock.wall());
-    let store = Store::open(Medium::Simulated(disks.store), store_options(&environment, &shared.shape.cluster))
-        .map_err(|e| format!("the store: {e}"))?;
+    let store =
+        Store::open(Medium::Simulated(disks.store), store_options(&environment, shared, me)).map_err(|e| format!("the store: {e}"))?;
     let mut builder = redb::Builder::new();
     builder.set_cache_size(4 << 20);
     let council = builder.create_with_backend(disks.council.backend()).map_err(|e| format!("the council's store: {e}"))?;
@@ -235,13 +235,14 @@ fn strong_options(environment: &Environment) -> StrongOptions {
     }
 }
 
-fn store_options(environment: &Environment, cluster: &ClusterName) -> StoreOptions {
+fn store_options(environment: &Environment, shared: &Shared, me: usize) -> StoreOptions {
+    let (evictable, durable) = lock(&shared.budgets).get(&me).copied().unwrap_or((16 << 20, 48 << 20));
     let driver = Driver::Task { sync_latency: SYNC };
     StoreOptions {
         memory_bytes_max: 16 << 20,
-        disk_bytes_max: 64 << 20,
-        evictable_bytes_max: 16 << 20,
-        digest_key: Some(DigestKey::of(cluster)),
+        disk_bytes_max: evictable + durable,
+        evictable_bytes_max: evictable,
+        digest_key: Some(DigestKey::of(&shared.shape.cluster)),
         seed: environment.seed,
         ..StoreOptions::new(driver, Arc::clone(&environment.wall), Arc::clone(&environment.on_fatal))
     }

@@ -14,6 +14,7 @@
 //! converge within a bound of virtual time: equal replicas, no backlog, and all tombstones collected. A run uses one thread and depends
 //! only on its seed, so running it again gives the same trace.
 
+pub mod cache;
 pub mod clients;
 pub mod clocks;
 pub mod cluster;

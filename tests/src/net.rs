@@ -1,5 +1,6 @@
 //! UDP sockets for QUIC over turmoil. They record packets in the trace, and inject packet loss and one-way partitions.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::Future;
 use std::io::{self, IoSliceMut};
@@ -7,6 +8,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use isochrone_gossip::Sockets;
@@ -14,6 +16,7 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use tokio::time::Instant;
 use turmoil::net::UdpSocket;
 
 use crate::shared::{Shared, lock};
@@ -32,6 +35,8 @@ pub struct NetFaults {
     /// The largest packet that each directed link carries, in bytes.
     bytes_max: Vec<usize>,
     packets: u64,
+    /// The connection ids that hosts have chosen in handshakes.
+    connection_ids: BTreeSet<Vec<u8>>,
 }
 
 impl NetFaults {
@@ -40,7 +45,15 @@ impl NetFaults {
     pub fn new(nodes: usize, seed: u64) -> Self {
         let links = nodes * nodes;
         let rng = StdRng::seed_from_u64(seed ^ 0x10_55);
-        Self { rng, nodes, cut: vec![0; links], lost_ppm: vec![0; links], bytes_max: vec![usize::MAX; links], packets: 0 }
+        Self {
+            rng,
+            nodes,
+            cut: vec![0; links],
+            lost_ppm: vec![0; links],
+            bytes_max: vec![usize::MAX; links],
+            packets: 0,
+            connection_ids: BTreeSet::new(),
+        }
     }
 
     /// The number of packets sent, including lost ones.
@@ -93,7 +106,14 @@ impl TurmoilSockets {
     pub async fn bind(shared: &Arc<Shared>, me: usize) -> io::Result<Self> {
         let inner = Arc::new(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?);
         let local = SocketAddr::new(turmoil::lookup(shared.shape.nodes[me].name.as_str()), PORT);
-        let socket = Arc::new(Socket { inner: Mutex::new(Some(inner)), local, me, shared: Arc::clone(shared), readable: Mutex::new(None) });
+        let socket = Arc::new(Socket {
+            inner: Mutex::new(Some(inner)),
+            local,
+            me,
+            shared: Arc::clone(shared),
+            readable: Mutex::new(None),
+            handshakes: Mutex::default(),
+        });
         let closer = CloseOnCrash(Arc::downgrade(&socket));
         tokio::spawn(async move {
             let _closer = closer;
@@ -134,6 +154,23 @@ impl Socket {
     fn open(&self) -> io::Result<Arc<UdpSocket>> {
         lock(&self.inner).clone().ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
+
+    /// Whether a packet continues a handshake that this host has given up or lost in a crash. QUIC would decrypt it with the wrong keys.
+    /// At which step that fails depends on TLS's randomness, which has no seed, and the number of steps changes the order of later tasks.
+    fn is_stray(&self, packet: &[u8]) -> bool {
+        const HANDSHAKE_PAUSE_MAX: Duration = Duration::from_secs(3);
+        let Some([destination, _]) = connection_ids(packet) else { return false };
+        let is_initial = packet[0] & 0x30 == 0;
+        let is_active = lock(&self.handshakes).get(destination).is_some_and(|sent| sent.elapsed() < HANDSHAKE_PAUSE_MAX);
+        is_initial && !is_active && lock(&self.shared.net).connection_ids.contains(destination)
+    }
+}
+
+/// The destination and source of a packet with a long header (RFC 9000 section 17.2).
+fn connection_ids(packet: &[u8]) -> Option<[&[u8]; 2]> {
+    let [0x80..=0xff, _, _, _, _, length, rest @ ..] = packet else { return None };
+    let (destination, rest) = rest.split_at_checked(usize::from(*length))?;
+    Some([destination, rest.get(1..=usize::from(*rest.first()?))?])
 }
 
 struct Socket {
@@ -142,6 +179,8 @@ struct Socket {
     me: usize,
     shared: Arc<Shared>,
     readable: Mutex<Option<Readable>>,
+    /// When it last sent a handshake packet from each connection id.
+    handshakes: Mutex<BTreeMap<Vec<u8>, Instant>>,
 }
 
 impl fmt::Debug for Socket {
@@ -159,6 +198,10 @@ impl AsyncUdpSocket for Socket {
         let Some(to) = self.shared.number_at(transmit.destination.ip()) else { return Ok(()) };
         let passes = lock(&self.shared.net).passes(self.me, to, transmit.contents.len());
         self.shared.note(format_args!("packet {} {to} {} {passes}", self.me, transmit.contents.len()));
+        if let Some([_, source]) = connection_ids(transmit.contents) {
+            lock(&self.handshakes).insert(source.to_vec(), Instant::now());
+            lock(&self.shared.net).connection_ids.insert(source.to_vec());
+        }
         if passes {
             self.open()?.try_send_to(transmit.contents, transmit.destination)?;
         }
@@ -169,6 +212,7 @@ impl AsyncUdpSocket for Socket {
         let mut waiting = lock(&self.readable);
         loop {
             match self.open()?.try_recv_from(&mut bufs[0]) {
+                Ok((len, _)) if self.is_stray(&bufs[0][..len]) => continue,
                 Ok((len, addr)) => {
                     meta[0] = RecvMeta { addr, len, stride: len, ecn: None, dst_ip: None };
                     return Poll::Ready(Ok(1));

@@ -39,15 +39,19 @@ pub fn record_delivery(shared: &Shared, now: Duration) {
     *since = reports.iter().all(has_sent_all).then(|| since.unwrap_or(now));
 }
 
-fn unconverged_node(n: usize, report: &Report, nodes: usize) -> Option<String> {
+/// Returns why a daemon other than the `excused` ones has not recovered.
+#[must_use]
+pub fn stalled_beside(shared: &Shared, excused: &[usize]) -> Option<String> {
+    let reports = lock(&shared.reports);
+    reports.iter().enumerate().filter(|(n, _)| !excused.contains(n)).find_map(|(n, report)| stalled(n, report, reports.len()))
+}
+
+fn stalled(n: usize, report: &Report, nodes: usize) -> Option<String> {
     if !report.ready {
         return Some(format!("daemon {n} is not ready: {}", report.failing.join("; ")));
     }
     if report.members != nodes {
         return Some(format!("daemon {n} knows {} members of {nodes}", report.members));
-    }
-    if report.slots_moving > 0 {
-        return Some(format!("daemon {n} sees {} slots moving", report.slots_moving));
     }
     if !report.wrote {
         return Some(format!("daemon {n} accepts no writes"));
@@ -55,7 +59,14 @@ fn unconverged_node(n: usize, report: &Report, nodes: usize) -> Option<String> {
     if report.backlog > 0 {
         return Some(format!("daemon {n} has a backlog of {} writes", report.backlog));
     }
-    unconverged_replication(n, &report.replication).or_else(|| {
+    None
+}
+
+fn unconverged_node(n: usize, report: &Report, nodes: usize) -> Option<String> {
+    if report.slots_moving > 0 {
+        return Some(format!("daemon {n} sees {} slots moving", report.slots_moving));
+    }
+    stalled(n, report, nodes).or_else(|| unconverged_replication(n, &report.replication)).or_else(|| {
         let holds = report.holds.as_ref()?;
         let (place, held, what) = holds
             .iter()

@@ -315,10 +315,15 @@ impl Daemon {
     pub fn wait_end(&mut self) -> ExitStatus {
         let mut status = None;
         until("the daemon ends", || {
-            status = self.process.as_mut().and_then(|process| process.try_wait().ok().flatten());
+            status = self.exit_status();
             status.is_some()
         });
         status.expect("it has ended")
+    }
+
+    /// Its exit status, once it has exited.
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
+        self.process.as_mut()?.try_wait().ok()?
     }
 
     /// Kills the process with `SIGKILL`.

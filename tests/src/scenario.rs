@@ -70,6 +70,13 @@ pub async fn after_settling(millis: u64) {
     tokio::time::sleep((SETTLED + Duration::from_millis(millis)).saturating_sub(elapsed())).await;
 }
 
+fn crash_disks(shared: &Shared, daemon: usize) {
+    let disks = lock(&shared.disks)[daemon].clone();
+    for disk in [disks.store, disks.council, disks.strong] {
+        disk.crash(shared.seed);
+    }
+}
+
 impl Scenario {
     /// Runs `part` on every daemon's host, starting at [`SETTLED`], and returns when all have finished or crashed. It makes the clocks
     /// exact, so that hosts can compare times. Call it at the start of a script.
@@ -94,6 +101,20 @@ impl Scenario {
             sim.crash(name.as_str());
             hosts.borrow_mut()[daemon] = None;
         }));
+    }
+
+    /// Cuts a machine's power until [`Self::restart`].
+    pub async fn power_off(&self, daemon: usize) {
+        let shared = Arc::clone(&self.shared);
+        self.commands.borrow_mut().push(Box::new(move |_| crash_disks(&shared, daemon)));
+        self.kill(daemon);
+        pause(2).await;
+    }
+
+    /// Stops a daemon cleanly until [`Self::restart`].
+    pub async fn stop(&self, daemon: usize) {
+        self.at(daemon, async |node, _| node.stop().await).await;
+        self.power_off(daemon).await;
     }
 
     /// Sets the one-way delay between two daemons.
@@ -121,6 +142,12 @@ impl Scenario {
     /// If the daemon is down.
     pub async fn at<T: 'static>(&self, daemon: usize, work: impl AsyncFnOnce(Node, Api) -> T + 'static) -> T {
         self.begin(daemon, work).await.expect("the daemon lives")
+    }
+
+    /// Like [`Self::at`], but `None` if the daemon is down or crashes meanwhile.
+    pub async fn try_at<T: 'static>(&self, daemon: usize, work: impl AsyncFnOnce(Node, Api) -> T + 'static) -> Option<T> {
+        self.hosts.borrow()[daemon].as_ref()?;
+        self.begin(daemon, work).await.ok()
     }
 
     fn begin<T: 'static>(&self, daemon: usize, work: impl AsyncFnOnce(Node, Api) -> T + 'static) -> oneshot::Receiver<T> {
@@ -166,6 +193,16 @@ impl Scenario {
         }
     }
 
+    /// Like [`Self::settle`] for all daemons, and waits until each holds slots.
+    pub async fn settle_with_slots(&self) {
+        let daemons = self.shared.shape.nodes.len();
+        self.settle(daemons).await;
+        while self.at(0, async |node, _| node.placement()["slots_by_node"].as_object().map_or(0, serde_json::Map::len)).await < daemons {
+            self.settle(daemons).await;
+        }
+        self.settle(daemons).await;
+    }
+
     /// Partitions a daemon from all others, or heals that partition.
     pub fn cut(&self, daemon: usize, is_cut: bool) {
         for other in (0..self.shared.shape.nodes.len()).filter(|&other| other != daemon) {
@@ -189,8 +226,7 @@ impl Scenario {
     pub async fn restart(&self, daemon: usize, keeps_disks: bool) {
         let shared = Arc::clone(&self.shared);
         self.commands.borrow_mut().push(Box::new(move |sim| {
-            let disks = lock(&shared.disks)[daemon].clone();
-            [disks.store, disks.council, disks.strong].iter().for_each(|disk| disk.crash(shared.seed));
+            crash_disks(&shared, daemon);
             sim.bounce(shared.shape.nodes[daemon].name.as_str());
             lock(&shared.fatal)[daemon] = None;
             if !keeps_disks {

@@ -165,6 +165,8 @@ pub struct Shared {
     pub commands: Mutex<Vec<HostCommand>>,
     /// The limit on hints for unreachable replicas, in bytes. `None` keeps the default.
     pub hint_bytes: Option<u64>,
+    /// The budgets for evictable and for durable data, of the daemons that do not have the default ones.
+    pub budgets: Mutex<BTreeMap<usize, (u64, u64)>>,
     /// How many disks each node has lost.
     pub disks_lost: Mutex<Vec<usize>>,
     /// Overrides of the nodes' join seeds.
@@ -251,6 +253,7 @@ impl Shared {
             awaits_placement: Mutex::default(),
             commands: Mutex::new(vec![HostCommand::Serve; nodes]),
             hint_bytes: hint_bytes(seed),
+            budgets: Mutex::default(),
             disks_lost: Mutex::new(vec![0; nodes]),
             joins: Mutex::default(),
             wipes: Mutex::new(vec![0; nodes]),

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
+use tests::cache;
 use tests::proxy::{self, Form};
 use tests::run::{EXACT, Outcome, Plan, again};
 use tests::violation::ViolationKind;
@@ -26,12 +27,25 @@ Usage: cargo sim [OPTIONS]
   --redis           send Redis commands instead of HTTP requests
   --trace           print every event; with RUST_LOG set, the daemons' logs go to standard error
 
+  --cache           run applications on full caches instead, with restarts, crashes and partitions; it takes --seed and --seeds
+  --soak            the same on six real daemons; it takes --seed and --minutes
+
   --proxy           run the generated test of the caching proxy instead; it takes --seed, --seeds, --trace and these:
   --sockets         use the real binary and real sockets
   --resource N      send only the requests for this resource";
 
-/// Returns the seeds to run and the plan for each. A proxy plan, if present, replaces the cluster plan.
-fn parse(mut words: impl Iterator<Item = String>) -> Result<(Range<u64>, Plan, Option<proxy::Plan>), String> {
+/// What to run.
+#[derive(Clone, Copy)]
+enum Workload {
+    Cluster,
+    Proxy(proxy::Plan),
+    Cache,
+    Soak,
+}
+
+/// Returns the seeds to run, and the plan and workload for each.
+fn parse(mut words: impl Iterator<Item = String>) -> Result<(Range<u64>, Plan, Workload), String> {
+    let mut workload = Workload::Cluster;
     let (mut is_proxy, mut proxy) = (false, proxy::Plan::new(1, Form::Simulated));
     let (mut seeds, mut plan) = (1..2, Plan::with_proxies(1, Duration::from_secs(15)));
     while let Some(word) = words.next() {
@@ -50,6 +64,8 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<(Range<u64>, Plan, O
             "--sparse" => plan.has_sparse_mesh = true,
             "--redis" => plan = plan.for_redis(),
             "--trace" => (plan.shown, proxy.is_traced) = (true, true),
+            "--cache" => workload = Workload::Cache,
+            "--soak" => workload = Workload::Soak,
             "--proxy" => is_proxy = true,
             "--sockets" => proxy.form = Form::Sockets,
             "--resource" => proxy.only = Some(number(&value()?)?),
@@ -59,7 +75,10 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<(Range<u64>, Plan, O
     if !is_proxy && (proxy.form == Form::Sockets || proxy.only.is_some()) {
         return Err("--sockets and --resource need --proxy".to_owned());
     }
-    if seeds.is_empty() { Err(format!("the seed range {seeds:?} is empty")) } else { Ok((seeds, plan, is_proxy.then_some(proxy))) }
+    if is_proxy {
+        workload = Workload::Proxy(proxy);
+    }
+    if seeds.is_empty() { Err(format!("the seed range {seeds:?} is empty")) } else { Ok((seeds, plan, workload)) }
 }
 
 fn number<T: FromStr>(text: &str) -> Result<T, String> {
@@ -71,7 +90,7 @@ fn main() -> ExitCode {
         println!("{HELP}");
         return ExitCode::SUCCESS;
     }
-    let Ok((seeds, plan, proxy)) = parse(std::env::args().skip(1)).inspect_err(|why| eprintln!("error: {why}; see --help")) else {
+    let Ok((seeds, plan, workload)) = parse(std::env::args().skip(1)).inspect_err(|why| eprintln!("error: {why}; see --help")) else {
         return ExitCode::from(2);
     };
     start_logging();
@@ -79,9 +98,12 @@ fn main() -> ExitCode {
         eprintln!("this build wakes tasks in random order; use `cargo sim` for deterministic runs");
     }
     let are_many = seeds.end - seeds.start > 1;
-    let passes = |seed: u64| match proxy {
-        Some(proxy) => run_proxy_seed(proxy::Plan { seed, ..proxy }),
-        None => run_seed(&Plan { seed, ..plan.clone() }, are_many && seed.is_multiple_of(RUN_TWICE_EVERY)),
+    let runs_twice = |seed: u64| are_many && seed.is_multiple_of(RUN_TWICE_EVERY);
+    let passes = |seed: u64| match workload {
+        Workload::Cluster => run_seed(&Plan { seed, ..plan.clone() }, runs_twice(seed)),
+        Workload::Proxy(proxy) => run_proxy_seed(proxy::Plan { seed, ..proxy }),
+        Workload::Cache => run_cache_seed(seed, runs_twice(seed)),
+        Workload::Soak => soak(seed, plan.time),
     };
     let failed = seeds.filter(|&seed| !passes(seed)).count();
     if failed == 0 {
@@ -113,10 +135,33 @@ fn run_seed(plan: &Plan, runs_twice: bool) -> bool {
     outcome.violations.is_empty()
 }
 
-/// Runs a plan on a new thread, so that no thread-local state of an earlier run changes it.
+fn run_cache_seed(seed: u64, runs_twice: bool) -> bool {
+    let started = Instant::now();
+    let run = || on_new_thread(|| cache::simulated::run(seed, None));
+    let (report, trace) = run();
+    eprintln!("seed {seed}: trace {trace:016x} in {:.1} s, {report}", started.elapsed().as_secs_f64());
+    let repeats = !(EXACT && runs_twice) || run().1 == trace;
+    if !repeats {
+        eprintln!("    NotRepeatable");
+    }
+    repeats && report.wrong.is_empty()
+}
+
+fn soak(seed: u64, time: Duration) -> bool {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let report = runtime.block_on(cache::soak::run(time, seed));
+    println!("{report}");
+    report.wrong.is_empty()
+}
+
 fn run(plan: &Plan) -> Outcome {
+    on_new_thread(|| tests::run::run(plan))
+}
+
+/// No thread-local state of an earlier run may change the next.
+fn on_new_thread<T: Send>(run: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().stack_size(8 << 20).spawn_scoped(scope, || tests::run::run(plan));
+        let thread = std::thread::Builder::new().stack_size(8 << 20).spawn_scoped(scope, run);
         thread.expect("a thread").join().expect("the simulator does not panic")
     })
 }

@@ -324,6 +324,9 @@ impl RoamingClient {
         let id = lock(&self.shared.typed).begin_read(asked);
         let RequestResult::Answered(response) = self.ask(asked, typed_calls::read(typed_key, &headers)).await else { return None };
         let shown = if response.status.is_success() { Some(self.view(typed_key, &response)?) } else { None };
+        if response.text("isochrone-age-ms").is_none() {
+            lock(&self.shared.typed).mark_ageless(id);
+        }
         let checked = lock(&self.shared.typed).read(id, elapsed(), typed_key, shown.as_ref().map(|(view, _)| view));
         self.report_violation(asked, typed_key, checked);
         match shown {

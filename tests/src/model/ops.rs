@@ -58,6 +58,10 @@ pub struct Op {
     acknowledged: Vec<(usize, Duration)>,
     /// Whether any attempt has an unknown outcome.
     has_unknown_attempt: bool,
+    /// The daemon of the first attempt.
+    first_daemon: usize,
+    /// Whether it is a read whose response had no age. A daemon without a reachable replica then shows only what it applied itself.
+    is_ageless: bool,
 }
 
 /// The viewpoint from which a state is checked.
@@ -91,8 +95,21 @@ impl Op {
 impl OpLog {
     /// Records the start of an operation.
     pub fn begin(&mut self, request: Request) -> OpId {
-        self.0.push(Op { request, begun: request.begun, ending: OpOutcome::Open, acknowledged: Vec::new(), has_unknown_attempt: false });
+        self.0.push(Op {
+            request,
+            begun: request.begun,
+            ending: OpOutcome::Open,
+            acknowledged: Vec::new(),
+            has_unknown_attempt: false,
+            first_daemon: request.daemon,
+            is_ageless: false,
+        });
         OpId(self.0.len() - 1)
+    }
+
+    /// Records that the response to a read had no `Isochrone-Age-Ms`.
+    pub fn mark_ageless(&mut self, id: OpId) {
+        self.0[id.0].is_ageless = true;
     }
 
     /// Records a retry under the same idempotency key.
@@ -165,8 +182,10 @@ impl OpLog {
         match observer {
             Observer::End => true,
             Observer::Op(by) => {
-                let by = &self.of(by).request;
-                seen.acknowledged.iter().any(|&(daemon, at)| daemon == by.daemon && at <= by.begun)
+                let Op { request: by, is_ageless, .. } = self.of(by);
+                // A daemon that recognises a retry acknowledges it without applying it.
+                let may_lack_it = *is_ageless && seen.first_daemon != by.daemon;
+                (!may_lack_it && seen.acknowledged.iter().any(|&(daemon, at)| daemon == by.daemon && at <= by.begun))
                     || seen.is_before_in_session(by)
                     || seen.is_before_by_quorum(by)
             }

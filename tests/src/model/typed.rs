@@ -211,6 +211,11 @@ impl TypedHistory {
         }
     }
 
+    /// See [`OpLog::mark_ageless`].
+    pub fn mark_ageless(&mut self, id: OpId) {
+        self.ops.mark_ageless(id);
+    }
+
     /// Records a disk loss. See [`OpLog::lose_disk`].
     pub fn lose_disk(&mut self, daemon: usize, clean: Duration) {
         self.ops.lose_disk(daemon, clean);

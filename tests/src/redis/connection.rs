@@ -22,7 +22,7 @@ pub enum Reply {
 
 impl Reply {
     /// Parses the reply at the front of `input`, and advances past it.
-    fn parse(input: &mut &str) -> Option<Self> {
+    pub(crate) fn parse(input: &mut &str) -> Option<Self> {
         let (line, rest) = input.split_once("\r\n")?;
         let (marker, text) = line.split_at_checked(1)?;
         *input = rest;

@@ -133,7 +133,7 @@ pub struct Outcome {
     pub acknowledged: u64,
     /// Settled purges, and hits at the proxies.
     pub purges_and_hits: (u64, u64),
-    /// The documented limit that kept the run from checking progress, if any.
+    /// The documented limit that kept the run from checking one daemon's progress, and the final state, if any.
     pub limit: Option<&'static str>,
     /// Virtual time that it took.
     pub elapsed: Duration,
@@ -144,7 +144,7 @@ impl fmt::Display for Outcome {
         let Self { trace, events, responses, acknowledged, purges_and_hits: (purges, hits), elapsed, .. } = self;
         write!(f, "trace {trace:016x} over {events} events, {responses} reads, {acknowledged} writes, {purges} purges, {hits} hits, ")?;
         if let Some(limit) = self.limit {
-            write!(f, "progress not checked ({limit}), ")?;
+            write!(f, "final state not checked ({limit}), ")?;
         }
         write!(f, "{:.1} s", elapsed.as_secs_f64())
     }
@@ -328,9 +328,12 @@ impl Run {
         })?;
         let Some(unconverged) = oracle::unconverged(&self.shared) else { return Ok(()) };
         let waits_for_its_clock = |report: &crate::shared::Report| report.failing.iter().any(|check| check.starts_with("clock"));
-        if lock(&self.shared.started_ahead).iter().any(|daemon| waits_for_its_clock(&lock(&self.shared.reports)[*daemon])) {
+        let mut excused = Vec::from_iter(lock(&self.shared.started_ahead).iter().copied());
+        excused.retain(|daemon| waits_for_its_clock(&lock(&self.shared.reports)[*daemon]));
+        if !excused.is_empty() {
             self.limit = Some("a daemon started an hour ahead and could not compare clocks");
-            return Ok(());
+            let stalled = oracle::stalled_beside(&self.shared, &excused);
+            return stalled.map_or(Ok(()), |why| Err(ViolationKind::NoProgress.because(format!("{why}: {}", self.states()))));
         }
         let differing =
             oracle::differing(&self.shared, &lock(&self.shared.reports)).filter(|_| unconverged.kind == ViolationKind::NoProgress);

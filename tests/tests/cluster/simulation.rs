@@ -24,3 +24,9 @@ fn the_same_seed_gives_the_same_trace() {
         assert!(first == again, "{first}, then {again}");
     }
 }
+
+#[test]
+fn applications_get_no_wrong_result_from_full_caches() {
+    let (report, _) = tests::cache::simulated::run(1, None);
+    assert!(report.wrong.is_empty(), "{report}");
+}

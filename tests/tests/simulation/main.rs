@@ -2,11 +2,14 @@
 
 mod accidents;
 mod contention;
+mod fences;
 mod former_members;
+mod full_caches;
 mod leftovers;
 mod lifecycle;
 mod membership;
 mod namespaces;
+mod new_cluster;
 mod proxies;
 mod redis_contention;
 mod redis_scenarios;
@@ -85,9 +88,12 @@ fn t3a_reading_accounts_one_by_one_is_caught() {
 
 #[test]
 fn e5_acknowledging_before_the_sync_is_caught() {
-    let crashes: Vec<Planned> =
-        (0..9).map(|n| at(1_000 + n * 1_100, 500, Fault::Crash { node: n as usize % 3, after_writes: 0 })).collect();
-    assert_caught(Mutation::AcknowledgeUnsynced, 4, &crashes, &[ViolationKind::StaleRead, ViolationKind::LostWrite]);
+    let faults = [
+        at(1_500, 1_500, Fault::CutRegion { of: 1 }),
+        at(1_500, 1_500, Fault::SlowDisk { node: 1, millis: 1_000 }),
+        at(3_000, 300, Fault::Crash { node: 1, after_writes: 0 }),
+    ];
+    assert_caught(Mutation::AcknowledgeUnsynced, 4, &faults, &[ViolationKind::StaleRead, ViolationKind::LostWrite]);
 }
 
 #[test]
@@ -204,15 +210,18 @@ fn e2_a_remove_that_comes_before_its_add_and_is_not_followed_up_is_caught() {
     assert_eq!(first_violation(Mutation::IgnoreGaps, &faults, &lines, without_repair), Some(ViolationKind::Divergence));
 }
 
-/// A daemon loses power just after it has replicated an unsynced add, and makes a different add after its restart.
+/// A daemon loses power just after it has replicated an unsynced add, and makes a different add after its restart. Only daemon 1 has the
+/// first, and revalidation cannot fetch it from there in time.
 #[test]
 fn e3_reusing_dots_that_peers_may_have_seen_is_caught() {
-    let rounds = || (0..4).map(|n| (1_000 + n * 2_500, 15 + n * 10));
-    let crash = |(begin, after)| at(begin + after, 400, Fault::Crash { node: 0, after_writes: 0 });
-    let add = |millis, member: String| ScriptedRequest { ns: "cache", ..ask(millis, 0, false, update(&[&member], &[])) };
-    let faults: Vec<Planned> = rounds().map(crash).collect();
-    let adds = |(begin, _)| [add(begin, format!("lost-{begin}")), add(begin + 1_500, format!("kept-{begin}"))];
-    let lines: Vec<ScriptedRequest> = rounds().flat_map(adds).collect();
+    let faults = [
+        at(1_900, 400, Fault::CutOneWay { from: 0, to: 2 }),
+        at(1_900, 400, Fault::SlowDisk { node: 0, millis: 1_000 }),
+        at(2_030, 400, Fault::Crash { node: 0, after_writes: 0 }),
+        at(2_030, 5_000, Fault::CutOneWay { from: 1, to: 0 }),
+    ];
+    let add = |millis, member| ScriptedRequest { ns: "cache", ..ask(millis, 0, false, update(&[member], &[])) };
+    let lines = [add(100, "synced"), add(2_000, "lost"), add(6_000, "kept")];
     assert_eq!(first_violation(Mutation::ReuseLife, &faults, &lines, without_repair), Some(ViolationKind::Contradiction));
 }
 

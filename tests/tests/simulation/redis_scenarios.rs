@@ -27,10 +27,14 @@ pub(super) fn plan(mutation: Option<Mutation>) -> Plan {
 
 /// Sends a command once for each key and database, with `#` replaced by the key's number. Returns the distinct replies.
 async fn replies(s: &Scenario, daemon: usize, command: &str) -> BTreeSet<String> {
+    replies_of(s, daemon, &DATABASES, command).await
+}
+
+async fn replies_of(s: &Scenario, daemon: usize, databases: &'static [u32], command: &str) -> BTreeSet<String> {
     let commands: Vec<String> = (0..KEYS).map(|key| command.replace('#', &key.to_string())).collect();
     let send = async move |node, _| {
         let (mut connection, mut replies) = (Connection::open(&node), BTreeSet::new());
-        for database in DATABASES {
+        for &database in databases {
             for mut reply in connection.pipeline(database, &commands).await {
                 if let Reply::Array(parts) = &mut reply {
                     parts.sort_by_key(Reply::to_string);
@@ -204,9 +208,16 @@ fn flushed_keys_seen(mutation: Option<Mutation>) -> BTreeSet<String> {
         s.settle(DAEMONS).await;
         let seen = join_all((0..DAEMONS).map(|daemon| replies(&s, daemon, "EXISTS string# unseen#"))).await;
         if mutation.is_none() {
-            expect_everywhere(&s, "SMEMBERS set#", "[new]").await;
+            // A cache that has crashed may have a miss instead (C1).
+            let intact = |daemon| if FAR.contains(&daemon) { &[DATA][..] } else { &DATABASES };
+            for daemon in 0..DAEMONS {
+                assert_eq!(Vec::from_iter(replies_of(&s, daemon, intact(daemon), "SMEMBERS set#").await), ["[new]"]);
+                expect(&s, daemon, "SISMEMBER set# old", "0").await;
+            }
             pause_for_collection().await;
-            expect_everywhere(&s, "DBSIZE", &KEYS.to_string()).await;
+            for daemon in 0..DAEMONS {
+                assert_eq!(Vec::from_iter(replies_of(&s, daemon, intact(daemon), "DBSIZE").await), [KEYS.to_string()]);
+            }
         }
         seen.into_iter().flatten().collect()
     })

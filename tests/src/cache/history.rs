@@ -1,0 +1,74 @@
+//! The writes of cached values, and a model of what a cache of the same size would hold.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Writes that are closer than this may be ordered either way by the daemons' clocks.
+const SKEW: Duration = Duration::from_millis(100);
+/// What the store counts for a key beyond its value.
+const KEY_BYTES: u64 = 100;
+
+/// A write of a page, or of a hash's optional field. Times count from the start of the run.
+#[derive(Debug, Clone)]
+pub(super) struct Write {
+    /// The number that it wrote, or `None` if it removed the value.
+    pub(super) serial: Option<u64>,
+    ended: Duration,
+    /// It replaces the writes that ended before this time. Zero if it failed or may be lost.
+    replaces_before: Duration,
+}
+
+impl Write {
+    pub(super) const fn new(serial: Option<u64>, ended: Duration, is_acknowledged: bool, replaces_before: Duration) -> Self {
+        Self { serial, ended, replaces_before: if is_acknowledged { replaces_before } else { Duration::ZERO } }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct History {
+    writes: BTreeMap<String, Vec<Write>>,
+    /// When each key was last written, and its size.
+    sizes: BTreeMap<String, (Duration, u64)>,
+}
+
+impl History {
+    pub(super) fn record(&mut self, key: &str, write: Write, bytes: usize) {
+        self.sizes.insert(key.to_owned(), (write.ended, KEY_BYTES + bytes as u64));
+        self.writes.entry(key.to_owned()).or_default().push(write);
+    }
+
+    /// Accepts that the writes which ended in this time are lost.
+    pub(super) fn allow_loss(&mut self, time: &std::ops::Range<Duration>) {
+        for write in self.writes.values_mut().flatten().filter(|write| time.contains(&write.ended)) {
+            write.replaces_before = Duration::ZERO;
+        }
+    }
+
+    /// Drops the writes that others have replaced. No region may serve those any more.
+    pub(super) fn settle(&mut self) {
+        for writes in self.writes.values_mut() {
+            let replaced_before = writes.iter().map(|write| write.replaces_before).max().unwrap_or_default();
+            writes.retain(|write| write.ended + SKEW >= replaced_before);
+        }
+    }
+
+    pub(super) fn keys(&self) -> Vec<String> {
+        self.writes.keys().cloned().collect()
+    }
+
+    /// The writes that may be the latest.
+    pub(super) fn latest(&self, key: &str) -> &[Write] {
+        &self.writes[key]
+    }
+
+    /// The keys in a cache of this size that evicts the least recently written.
+    pub(super) fn model(&self, mut budget: u64) -> Vec<&str> {
+        let mut keys = Vec::from_iter(&self.sizes);
+        keys.sort_by_key(|(_, (written, _))| std::cmp::Reverse(*written));
+        let fitting = keys.into_iter().map_while(|(key, (_, bytes))| {
+            budget = budget.checked_sub(*bytes)?;
+            Some(key.as_str())
+        });
+        fitting.collect()
+    }
+}

@@ -1,0 +1,99 @@
+//! The workload in the simulator: `cargo sim --cache`.
+
+use std::time::Duration;
+
+use http::Method;
+use isochrone_edge::{DepartureOrder, LifecycleOperator, Operator, PlacementSummary};
+use isochrone_node::Mutation;
+
+use super::patterns::Applications;
+use super::rounds::FAULTS;
+use super::{DAEMONS, Deployment, Links, REGIONS, Report, Scale};
+use crate::clients::calls::{ApiResponse, request, send};
+use crate::redis::{CLUSTER_FILE, Connection, Reply};
+use crate::run::Plan;
+use crate::scenario::{Scenario, pause, play};
+use crate::shape::Shape;
+use crate::shared::lock;
+
+const LOG_AGE: Duration = Duration::from_secs(3);
+const ROUNDS: usize = 3;
+
+/// Runs a seed, until the first round with a wrong result. Also returns the hash of all packets.
+#[must_use]
+pub fn run(seed: u64, mutation: Option<Mutation>) -> (Report, u64) {
+    let plan = Plan {
+        shape: Some(Shape::of(REGIONS, 2, false, seed)),
+        cluster_file: CLUSTER_FILE,
+        mutation,
+        tune: Some(|options| {
+            options.hints.age_max = LOG_AGE;
+            options.sweep = (Duration::from_millis(200), 128);
+        }),
+        ..Plan::new(seed, Duration::from_secs(900))
+    };
+    let mut budgets = [16 << 10, 48 << 10, 160 << 10];
+    budgets.rotate_left(seed as usize / FAULTS.len() % REGIONS);
+    play(&plan, async move |scenario| {
+        lock(&scenario.shared.budgets).extend((0..DAEMONS).map(|daemon| (daemon, (budgets[daemon % REGIONS], 16 << 20))));
+        // A delete wins by time, so the clocks must differ by less than a write needs to arrive.
+        lock(&scenario.shared.clocks).iter_mut().for_each(|clock| clock.offset_us /= 4);
+        scenario.settle_with_slots().await;
+        let scale = Scale { budgets, page_bytes: 1000, log_age: LOG_AGE, loss_window: Duration::from_millis(150) };
+        let applications = Applications::new(&scenario, scale, seed);
+        // Consecutive seeds begin with each fault in turn.
+        let mut fault = FAULTS[seed as usize % FAULTS.len()];
+        for _ in 0..ROUNDS {
+            applications.round(fault, applications.below(DAEMONS)).await;
+            if !applications.report.borrow().wrong.is_empty() {
+                break;
+            }
+            fault = FAULTS[applications.below(FAULTS.len())];
+        }
+        (applications.finish(), lock(&scenario.shared.trace).digest().0)
+    })
+}
+
+impl Deployment for Scenario {
+    async fn send(&self, daemon: usize, database: u32, commands: Vec<String>) -> Option<Vec<Reply>> {
+        self.try_at(daemon, async move |node, _| Connection::open(&node).pipeline(database, &commands).await).await
+    }
+
+    async fn http(&self, daemon: usize, method: Method, path: String, body: String) -> Option<ApiResponse> {
+        self.try_at(daemon, async move |_, api| send(&api, request(method, &path, &[], body.into())).await).await
+    }
+
+    async fn order_departure(&self, daemon: usize, order: DepartureOrder) {
+        let id = self.shared.shape.nodes[daemon].node;
+        self.at(daemon, async move |node, _| node.departure(id, order).await).await.expect("it accepts the order");
+    }
+
+    async fn placement(&self, daemon: usize) -> PlacementSummary {
+        self.at(daemon, async |node, _| node.status().placement).await
+    }
+
+    async fn stop(&self, daemon: usize) {
+        Scenario::stop(self, daemon).await;
+    }
+
+    async fn kill(&self, daemon: usize) {
+        self.power_off(daemon).await;
+    }
+
+    async fn start(&self, daemon: usize) {
+        self.restart(daemon, true).await;
+        while !self.at(daemon, async |node, _| node.is_ready()).await {
+            pause(50).await;
+        }
+    }
+
+    fn set_links(&self, region: usize, links: Links) {
+        let mut net = lock(&self.shared.net);
+        for from in 0..DAEMONS {
+            for to in (0..DAEMONS).filter(|to| (to % REGIONS == region) != (from % REGIONS == region)) {
+                net.cut(from, to, links == Links::Cut);
+                net.lose(from, to, if links == Links::Lossy { 100_000 } else { 0 });
+            }
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! The C rules: their planted bugs, and the cases that the generated workload does not reach.
+
+use std::time::Duration;
+
+use http::Method;
+use isochrone_edge::{DepartureOrder, LifecycleOperator, Operator};
+use isochrone_node::Mutation;
+use tests::cache::{Wrong, simulated};
+use tests::redis::{CACHE, CLUSTER_FILE, Connection, DATA};
+use tests::run::Plan;
+use tests::scenario::{Scenario, pause, play};
+use tests::shape::Shape;
+use tests::shared::lock;
+
+use crate::scripted;
+
+#[track_caller]
+fn assert_caught(pinned: &[(Mutation, u64)], kind: Wrong) {
+    isochrone_pins::assert_caught(pinned, 1..12, |bug, seed| {
+        simulated::run(seed, Some(bug)).0.wrong.iter().any(|(found, _)| *found == kind)
+    });
+}
+
+#[test]
+fn c1_planted_bugs_leave_part_of_a_key_or_an_older_value() {
+    assert_caught(&[(Mutation::ChangesWithoutBase, 1)], Wrong::PartOfKey);
+    assert_caught(&[(Mutation::IgnoreLosses, 4)], Wrong::OldValue);
+}
+
+#[test]
+fn c2_planted_bugs_lose_an_invalidation() {
+    assert_caught(&[(Mutation::SkipLostWrites, 4), (Mutation::NoDisowning, 1), (Mutation::NoRevalidation, 5)], Wrong::OldValue);
+}
+
+#[test]
+fn c3_a_planted_bug_makes_a_restart_visible() {
+    assert_caught(&[(Mutation::NoHandOver, 9)], Wrong::VisibleRestart);
+}
+
+/// Daemon 0 takes over from its neighbour 3, and receives another region's writes later than that one.
+#[test]
+fn c3_a_region_reads_no_older_value_when_a_home_moves() {
+    let goes_back = |mutation| {
+        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
+            s.settle_with_slots().await;
+            for writer in [1, 4] {
+                s.set_delay([0, writer], Duration::from_millis(300));
+            }
+            let leaving = s.shared.shape.nodes[3].node;
+            s.at(3, async move |node, _| node.departure(leaving, DepartureOrder::Begin).await).await.expect("it begins");
+            let epoch = async || s.at(0, async |node, _| node.status().placement.epoch_eventual).await;
+            let first_epoch = epoch().await;
+            let mut seen = [0; 8];
+            let mut rounds_after_move = 0;
+            while rounds_after_move < 10 {
+                for (key, seen) in seen.iter_mut().enumerate() {
+                    send(&s, 1, CACHE, &format!("INCR count{key}")).await;
+                    let count = send(&s, 0, CACHE, &format!("GET count{key}")).await.parse().unwrap_or(0);
+                    if count < std::mem::replace(seen, count) {
+                        return true;
+                    }
+                }
+                rounds_after_move += u32::from(epoch().await > first_epoch);
+            }
+            false
+        })
+    };
+    assert_eq!([None, Some(Mutation::MoveWithoutHandOver)].map(goes_back), [false, true]);
+}
+
+#[test]
+fn c4_to_c6_planted_bugs_are_noticed_by_applications() {
+    assert_caught(&[(Mutation::ForgetDeadline, 1)], Wrong::EndlessLimiter);
+    assert_caught(&[(Mutation::DeleteUnseen, 1)], Wrong::EscapedEntry);
+    assert_caught(&[(Mutation::NoHomeLocks, 1)], Wrong::TooManyHolders);
+}
+
+/// Three regions of one daemon. Daemon 0 has budgets of 64 KiB for the cache and 1 MiB for durable data.
+fn with_small_daemon<T: 'static>(mutation: Option<Mutation>, script: impl AsyncFnOnce(&Scenario) -> T + 'static) -> T {
+    play(&Plan { cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
+        lock(&s.shared.budgets).insert(0, (64 << 10, 1 << 20));
+        s.settle(3).await;
+        script(&s).await
+    })
+}
+
+async fn send(s: &Scenario, daemon: usize, database: u32, command: &str) -> String {
+    let command = command.to_owned();
+    s.at(daemon, async move |node, _| Connection::open(&node).send(database, &command).await.to_string()).await
+}
+
+/// Writes values of 10 KB, and returns how many were accepted.
+async fn fill(s: &Scenario, daemon: usize, database: u32, keys: std::ops::Range<usize>, options: &str) -> usize {
+    let mut accepted = 0;
+    for key in keys {
+        accepted += usize::from(send(s, daemon, database, &format!("SET fill{key} {} {options}", "x".repeat(10_000))).await == "OK");
+    }
+    accepted
+}
+
+/// Evicts everything at daemon 0.
+async fn turn_over(s: &Scenario) {
+    pause(2_500).await;
+    fill(s, 0, CACHE, 0..20, "").await;
+    pause(2_500).await;
+}
+
+async fn http(s: &Scenario, daemon: usize, path: &str, body: &str) -> String {
+    let response = s.ask(daemon, if body.is_empty() { Method::GET } else { Method::POST }, path, &[], body).await;
+    if response.status.is_success() { String::from_utf8_lossy(&response.body).into_owned() } else { response.status.as_u16().to_string() }
+}
+
+#[test]
+fn c1_an_evicted_http_set_or_counter_is_whole_or_missing_and_a_removal_from_it_takes_effect() {
+    with_small_daemon(None, async |s| {
+        for set in ["grown", "shrunk"] {
+            http(s, 1, &format!("/v1/sets/cache/{set}"), r#"{"add": ["old", "gone"]}"#).await;
+        }
+        http(s, 1, "/v1/counters/cache/count", r#"{"add": 100}"#).await;
+        turn_over(s).await;
+        assert_eq!(http(s, 0, "/v1/sets/cache/grown", "").await, "404");
+        http(s, 2, "/v1/sets/cache/grown", r#"{"add": ["new"]}"#).await;
+        http(s, 2, "/v1/counters/cache/count", r#"{"add": 1}"#).await;
+        http(s, 0, "/v1/sets/cache/shrunk", r#"{"remove": ["gone"]}"#).await;
+        pause(1_000).await;
+        for (path, whole) in [("/v1/sets/cache/grown", "old"), ("/v1/counters/cache/count", "101")] {
+            let evicted = http(s, 0, path, "").await;
+            assert!(evicted == "404" || evicted.contains(whole), "{evicted}");
+            assert!(http(s, 1, path, "").await.contains(whole));
+        }
+        assert!(!http(s, 1, "/v1/sets/cache/shrunk", "").await.contains("gone"));
+    });
+}
+
+#[test]
+fn c2_an_http_removal_takes_effect_although_the_region_has_begun_the_set_again() {
+    with_small_daemon(None, async |s| {
+        let changes = [r#"{"remove": ["gone"]}"#, r#"{"add": ["new"], "remove": ["gone"]}"#];
+        for set in 0..changes.len() {
+            http(s, 1, &format!("/v1/sets/cache/{set}"), r#"{"add": ["old", "gone"]}"#).await;
+        }
+        turn_over(s).await;
+        for (set, change) in changes.into_iter().enumerate() {
+            let path = format!("/v1/sets/cache/{set}");
+            http(s, 0, &path, r#"{"add": ["gone", "new"]}"#).await;
+            pause(500).await;
+            http(s, 0, &path, change).await;
+            pause(500).await;
+            assert_eq!(http(s, 1, &path, "").await.trim(), r#"{"members":["new"]}"#, "after {change}");
+        }
+    });
+}
+
+#[test]
+fn c1_a_daemon_that_is_no_replica_does_not_serve_its_own_write_once_the_replica_has_evicted_a_later_one() {
+    let old_values = |mutation| {
+        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
+            lock(&s.shared.budgets).insert(0, (64 << 10, 1 << 20));
+            s.settle_with_slots().await;
+            // Daemon 3 keeps its writes for the member that is away. Its neighbour 0 is the replica of half of them.
+            s.stop(2).await;
+            for (daemon, value) in [(3, "old"), (1, "new")] {
+                for key in 0..40 {
+                    s.put(daemon, &format!("cache/key{key}"), value).await;
+                }
+                pause(2_500).await;
+            }
+            fill(&s, 0, CACHE, 0..40, "").await;
+            pause(2_500).await;
+            let mut count = 0;
+            for key in 0..40 {
+                count += usize::from(s.value(3, &format!("cache/key{key}")).await == "old");
+            }
+            count
+        })
+    };
+    assert_eq!(old_values(None), 0);
+    assert!(old_values(Some(Mutation::ServeLostWrites)) > 0);
+}
+
+#[test]
+fn c2_every_command_that_misses_an_evicted_key_invalidates_it_elsewhere_and_an_addition_does_not() {
+    with_small_daemon(None, async |s| {
+        let cases = [
+            ("SET a old", "SET a new XX", "GET a", "nil"),
+            ("SET b old", "GETEX b PX 1", "GET b", "nil"),
+            ("SET c old", "RENAME c other", "GET c", "nil"),
+            ("ZADD d 1 old", "ZREMRANGEBYSCORE d 0 5", "ZCARD d", "0"),
+            ("SADD e old", "SMOVE e other old", "SCARD e", "0"),
+            ("HSET f old 1", "HSET f new 1; HDEL f old", "HKEYS f", "[new]"),
+            ("HSET g old 1", "HSET g old 2 new 1; HDEL g old", "HKEYS g", "[new]"),
+            ("SADD h old", "SADD h new", "SCARD h", "2"),
+            ("HINCRBY i count 5", "HSET i count 0", "HGET i count", "0"),
+            ("SET j old", "HSET j new 1", "TYPE j", "hash"),
+        ];
+        for (create, ..) in cases {
+            send(s, 1, CACHE, create).await;
+        }
+        turn_over(s).await;
+        for (_, commands, read, expected) in cases {
+            for command in commands.split("; ") {
+                send(s, 0, CACHE, command).await;
+                pause(300).await;
+            }
+            assert_eq!(send(s, 1, CACHE, read).await, expected, "after {commands}");
+        }
+    });
+}
+
+#[test]
+fn c2_a_restart_keeps_the_cache_warm_and_a_value_that_is_too_large_for_a_region_is_a_miss_there() {
+    with_small_daemon(None, async |s| {
+        s.put(1, "cache/page", "old").await;
+        pause(500).await;
+        s.stop(0).await;
+        s.restart(0, true).await;
+        s.settle(3).await;
+        assert_eq!(s.value(0, "cache/page").await, "old");
+        s.put(1, "cache/page", &"x".repeat(100_000)).await;
+        pause(100).await;
+        s.put(1, "cache/next", "new").await;
+        pause(2_000).await;
+        assert_eq!([s.value(0, "cache/page").await, s.value(0, "cache/next").await], ["404", "new"]);
+    });
+}
+
+#[test]
+fn c5_deleting_an_evicted_set_removes_the_members_that_its_region_had_received_and_no_others() {
+    with_small_daemon(None, async |s| {
+        send(s, 1, CACHE, "SADD tag received").await;
+        pause(1_000).await;
+        s.cut(0, true);
+        send(s, 1, CACHE, "SADD tag unseen").await;
+        turn_over(s).await;
+        assert_eq!(send(s, 0, CACHE, "DEL tag").await, "0");
+        s.cut(0, false);
+        pause(8_000).await;
+        assert_eq!(send(s, 2, CACHE, "SMEMBERS tag").await, "[unseen]");
+    });
+}
+
+#[test]
+fn c7_expired_values_free_their_space_while_a_member_is_away() {
+    let accepted = |mutation| {
+        with_small_daemon(mutation, async |s| {
+            s.cut(2, true);
+            assert_eq!(fill(s, 0, DATA, 0..80, "EX 1").await, 80);
+            pause(10_000).await;
+            fill(s, 0, DATA, 80..160, "EX 1").await
+        })
+    };
+    assert_eq!(accepted(None), 80);
+    assert!(accepted(Some(Mutation::KeepExpired)) < 40);
+}
+
+#[test]
+fn c7_a_full_replica_receives_deletes_and_cache_writes_and_the_rest_once_it_has_space() {
+    let seen = |mutation| {
+        with_small_daemon(mutation, async |s| {
+            fill(s, 1, DATA, 0..150, "").await;
+            send(s, 1, CACHE, "SET page new").await;
+            pause(3_000).await;
+            let page = send(s, 0, CACHE, "GET page").await;
+            send(s, 1, DATA, &format!("DEL {}", Vec::from_iter((0..100).map(|key| format!("fill{key}"))).join(" "))).await;
+            pause(10_000).await;
+            [page, send(s, 0, DATA, "EXISTS fill0").await, send(s, 0, DATA, "EXISTS fill149").await]
+        })
+    };
+    assert_eq!(seen(None), ["new", "0", "1"]);
+    assert_eq!(seen(Some(Mutation::RejectWhenFull))[0], "nil");
+}

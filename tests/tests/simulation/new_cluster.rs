@@ -1,0 +1,41 @@
+//! What "ready" promises in a cluster that has just formed (C3).
+
+use tests::run::Plan;
+use tests::scenario::{Scenario, pause, play};
+use tests::shape::Shape;
+
+use crate::scripted;
+
+async fn until_ready(s: &Scenario) {
+    for daemon in 0..s.shared.shape.nodes.len() {
+        pause(5).await;
+        while !s.at(daemon, async |node, _| node.is_ready()).await {
+            pause(5).await;
+        }
+    }
+}
+
+#[test]
+fn c3_three_ready_daemons_survive_the_loss_of_the_first() {
+    play(&scripted(None), async |s| {
+        until_ready(&s).await;
+        s.kill(0);
+        pause(8_000).await;
+        for key in 0..20 {
+            assert_eq!(s.put(1 + key % 2, &format!("strong/key{key}"), "value").await, 201);
+        }
+    });
+}
+
+#[test]
+fn c3_three_ready_regions_of_two_daemons_survive_the_loss_of_the_first_region() {
+    play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), ..scripted(None) }, async |s| {
+        until_ready(&s).await;
+        s.kill(0);
+        s.kill(3);
+        pause(8_000).await;
+        for key in 0..20 {
+            assert_eq!(s.put(1 + key % 2, &format!("strong/key{key}"), "value").await, 201);
+        }
+    });
+}
