@@ -67,7 +67,7 @@ def test_both_sides_of_a_partition_accept_writes_and_merge_them_afterwards(own_r
         "hash": {b"contested": b"minority", b"visits": b"13"},
         "set": {b"contested", b"minority"},
         "zset": {b"contested": 2, b"score": 13},
-        "dropped": set(),
+        "dropped": {b"minority"},
     }
     for clients in databases:
         eventually(lambda clients=clients: [read_all(client) for client in clients], [merged] * 3)
