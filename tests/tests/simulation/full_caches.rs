@@ -22,19 +22,18 @@ fn assert_caught(pinned: &[(Mutation, u64)], kind: Wrong) {
 }
 
 #[test]
-fn c1_planted_bugs_leave_part_of_a_key_or_an_older_value() {
+fn c1_a_planted_bug_leaves_part_of_a_key() {
     assert_caught(&[(Mutation::ChangesWithoutBase, 1)], Wrong::PartOfKey);
-    assert_caught(&[(Mutation::IgnoreLosses, 4)], Wrong::OldValue);
 }
 
 #[test]
 fn c2_planted_bugs_lose_an_invalidation() {
-    assert_caught(&[(Mutation::SkipLostWrites, 4), (Mutation::NoDisowning, 1), (Mutation::NoRevalidation, 5)], Wrong::OldValue);
+    assert_caught(&[(Mutation::NoDisowning, 7), (Mutation::NoRevalidation, 23)], Wrong::OldValue);
 }
 
 #[test]
 fn c3_a_planted_bug_makes_a_restart_visible() {
-    assert_caught(&[(Mutation::NoHandOver, 9)], Wrong::VisibleRestart);
+    assert_caught(&[(Mutation::NoHandOver, 15)], Wrong::VisibleRestart);
 }
 
 /// Daemon 0 takes over from its neighbour 3, and receives another region's writes later than that one.
@@ -72,7 +71,7 @@ fn c3_a_region_reads_no_older_value_when_a_home_moves() {
 fn c4_to_c6_planted_bugs_are_noticed_by_applications() {
     assert_caught(&[(Mutation::ForgetDeadline, 1)], Wrong::EndlessLimiter);
     assert_caught(&[(Mutation::DeleteUnseen, 1)], Wrong::EscapedEntry);
-    assert_caught(&[(Mutation::NoHomeLocks, 1)], Wrong::TooManyHolders);
+    assert_caught(&[(Mutation::NoHomeLocks, 4)], Wrong::TooManyHolders);
 }
 
 /// Three regions of one daemon. Daemon 0 has budgets of 64 KiB for the cache and 1 MiB for durable data.
@@ -130,6 +129,44 @@ fn c1_an_evicted_http_set_or_counter_is_whole_or_missing_and_a_removal_from_it_t
         }
         assert!(!http(s, 1, "/v1/sets/cache/shrunk", "").await.contains("gone"));
     });
+}
+
+#[test]
+fn c1_a_late_write_does_not_replace_a_newer_one_that_was_evicted() {
+    let served = |mutation| {
+        with_small_daemon(mutation, async |s| {
+            s.cut(2, true);
+            send(s, 2, CACHE, "SET page old").await;
+            pause(200).await;
+            send(s, 1, CACHE, "SET page new").await;
+            turn_over(s).await;
+            // Daemon 2 still does not hear from the later writer.
+            lock(&s.shared.net).cut(0, 2, false);
+            lock(&s.shared.net).cut(2, 0, false);
+            pause(8_000).await;
+            send(s, 0, CACHE, "GET page").await
+        })
+    };
+    assert_eq!([None, Some(Mutation::IgnoreLosses)].map(served), ["nil", "old"]);
+}
+
+#[test]
+fn c2_a_write_that_is_evicted_before_it_is_sent_invalidates_the_older_value() {
+    let served = |mutation| {
+        with_small_daemon(mutation, async |s| {
+            send(s, 0, CACHE, "SET page old").await;
+            pause(1_000).await;
+            s.cut(2, true);
+            // What was sent before the connection timed out would be retransmitted.
+            pause(15_000).await;
+            send(s, 0, CACHE, "SET page new").await;
+            turn_over(s).await;
+            s.cut(2, false);
+            pause(8_000).await;
+            send(s, 2, CACHE, "GET page").await
+        })
+    };
+    assert_eq!([None, Some(Mutation::SkipLostWrites)].map(served), ["nil", "old"]);
 }
 
 #[test]

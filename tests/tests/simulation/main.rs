@@ -88,12 +88,9 @@ fn t3a_reading_accounts_one_by_one_is_caught() {
 
 #[test]
 fn e5_acknowledging_before_the_sync_is_caught() {
-    let faults = [
-        at(1_500, 1_500, Fault::CutRegion { of: 1 }),
-        at(1_500, 1_500, Fault::SlowDisk { node: 1, millis: 1_000 }),
-        at(3_000, 300, Fault::Crash { node: 1, after_writes: 0 }),
-    ];
-    assert_caught(Mutation::AcknowledgeUnsynced, 4, &faults, &[ViolationKind::StaleRead, ViolationKind::LostWrite]);
+    let crashes: Vec<Planned> =
+        (0..9).map(|n| at(1_000 + n * 1_100, 500, Fault::Crash { node: n as usize % 3, after_writes: 0 })).collect();
+    assert_caught(Mutation::AcknowledgeUnsynced, 4, &crashes, &[ViolationKind::StaleRead, ViolationKind::LostWrite]);
 }
 
 #[test]
