@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
-use http::header::{AGE, RETRY_AFTER};
+use http::header::{AGE, CONTENT_LANGUAGE, CONTENT_TYPE, LAST_MODIFIED, RETRY_AFTER};
 use http::{HeaderValue, Response, StatusCode, response};
 use http_body_util::{BodyExt, BodyStream};
 use isochrone_freshness::{ForwardReason, RequestView};
@@ -218,6 +218,15 @@ impl Responder {
             status.copy = Some(Box::new(HomeCopy { tags: entry.tags.clone(), age, lifetime: stored.lifetime }));
         }
         let part = apply_conditions(view, &mut head, length)?;
+        // The origin's 304 may have updated these, and the other daemon's copy must follow (RFC 9111 section 3.2).
+        if status.copy.is_some() && head.status == StatusCode::NOT_MODIFIED {
+            for name in [CONTENT_LANGUAGE, CONTENT_TYPE, LAST_MODIFIED] {
+                head.headers.remove(&name);
+                for value in entry.fields.get_all(&name) {
+                    head.headers.append(&name, value.clone());
+                }
+            }
+        }
         Some((head, part))
     }
 }

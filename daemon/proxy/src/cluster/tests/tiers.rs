@@ -28,6 +28,29 @@ async fn h2_the_origin_gets_one_request_per_region_or_one_in_total_if_shielded_o
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_copy_gets_the_headers_that_a_304_updated_at_its_home() {
+    let updated = [("content-type", "text/css"), ("content-language", "de"), ("last-modified", "Thu, 02 Jan 2020 00:00:00 GMT")];
+    let world = World::new(3, &format!("{SHIELD}\nstale.while_revalidate = \"0s\""), move |request| {
+        if request.number == 1 {
+            return ok("max-age=2", "a").header("etag", "\"1\"").header("content-type", "text/plain");
+        }
+        let not_modified = in_halves("304 Not Modified", "max-age=2", "a", 0).header("etag", "\"1\"");
+        updated.iter().fold(not_modified, |reply, (name, value)| reply.header(name, value))
+    })
+    .await;
+    join_all((0..3).map(|daemon| world.get(daemon, "/"))).await;
+    sleep(ms(3000)).await;
+    for daemon in 0..3 {
+        let response = world.get(daemon, "/").await;
+        assert_eq!(response.status, 200);
+        for (name, value) in updated {
+            assert_eq!(response.headers.get(name).map(http::HeaderValue::as_bytes), Some(value.as_bytes()), "{name} at {daemon}");
+        }
+    }
+    assert_eq!(world.origin_requests(), 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_copy_expires_with_its_original_whatever_set_the_lifetime() {
     let handler = [
         ("", ok("max-age=60", "a")),
