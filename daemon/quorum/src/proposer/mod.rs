@@ -130,7 +130,7 @@ pub enum Output {
         /// The operation's request and retry state.
         wish: Proposal,
     },
-    /// Operations that were forwarded to this proposer are losing here too. The winner should forward its own operations.
+    /// Operations have lost a round and stay at this proposer. If it is the slot's owner, the winner should forward its own operations.
     Beaten {
         /// The contended key.
         key: KeyName,

@@ -294,7 +294,12 @@ impl Proposer {
     fn hand_over(&mut self, round: &mut ProposerRound, nack: &Nack, out: &mut Vec<Output>) {
         let to = nack.promised.proposer.node;
         let limit = if round.kind == RoundKind::Read { self.options.hand_over_after.min(1) } else { self.options.hand_over_after };
-        if limit == 0 || round.lost_attempts < limit || nack.promised == Ballot::NONE || to == self.me.node {
+        if limit == 0 || nack.promised == Ballot::NONE || to == self.me.node {
+            return;
+        }
+        if round.lost_attempts < limit {
+            // A distant owner's ballots stay too low for as long as a nearer daemon keeps writing, so it must not wait for a second loss.
+            out.push(Output::Beaten { key: round.key.clone(), by: to });
             return;
         }
         let (stay, go): (Vec<_>, Vec<_>) = round.running.drain(..).partition(|running| running.proposal.handed_over);
