@@ -71,9 +71,18 @@ fn missing_redundancy(state: &ClusterState) -> Option<String> {
     let strong_replicas = usize::from(strong_width(state.file.width, staying.len()));
     let regions = BTreeSet::from_iter(staying.iter().map(|member| &member.region)).len();
     // Three replicas in two of three regions do not survive the loss of a region.
-    let lacks = |replicas: Replicas<'_>, wanted: usize| {
-        let spread = BTreeSet::from_iter(replicas.filter_map(|node| Some(&state.members.get(&node)?.region)));
-        replicas.count() < wanted || spread.len() < wanted.min(regions)
+    let mut spread = Vec::new();
+    let mut lacks = |replicas: Replicas<'_>, wanted: usize| {
+        if replicas.count() < wanted {
+            return true;
+        }
+        spread.clear();
+        for member in replicas.filter_map(|node| state.members.get(&node)) {
+            if !spread.contains(&&member.region) {
+                spread.push(&member.region);
+            }
+        }
+        spread.len() < wanted.min(regions)
     };
     let is_short = |slot: &Slot| lacks(eventual.read_set(*slot), eventual_replicas) || lacks(strong.read_set(*slot), strong_replicas);
     let voters = choose(&members, Hints { current: &state.voters, leader: None, down: &BTreeSet::new() }).len();

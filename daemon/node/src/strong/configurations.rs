@@ -1,7 +1,7 @@
 //! The configurations of strong slots, derived from the council's latest state (Q1, Q4, Q14).
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use isochrone_council::ClusterState;
 use isochrone_ident::{NodeId, Slot, StoreId};
@@ -17,6 +17,7 @@ pub(crate) struct SlotConfigurations {
     /// Those of `slots` that are moving.
     joint: Vec<Arc<Configuration>>,
     digest: u64,
+    distinct: OnceLock<Vec<Arc<Configuration>>>,
 }
 
 /// The digests of the placement tables of the current epoch and the next one.
@@ -50,7 +51,7 @@ impl SlotConfigurations {
         let slots: Vec<_> = Slot::all().map(|slot| shared(configuration(state, slot, &digests))).collect();
         let scopes: Vec<u8> = slots.iter().flat_map(|slot| [slot.phase.0, slot.table.0]).flat_map(u64::to_le_bytes).collect();
         let joint = slots.iter().filter(|configuration| configuration.phase.is_joint()).cloned().collect();
-        Self { slots, joint, digest: xxh3_64(&scopes) }
+        Self { slots, joint, digest: xxh3_64(&scopes), distinct: OnceLock::new() }
     }
 
     /// A digest of the phases and tables of all slots. It is equal on daemons that have the same configurations.
@@ -70,11 +71,11 @@ impl SlotConfigurations {
 
     /// One configuration for each distinct replica set.
     pub(crate) fn distinct(&self) -> Vec<Arc<Configuration>> {
-        let mut seen = BTreeSet::new();
-        let members = |configuration: &Configuration| -> Vec<Vec<Replica>> {
-            std::iter::once(&configuration.current).chain(&configuration.next).cloned().collect()
-        };
-        self.slots.iter().filter(|configuration| seen.insert(members(configuration))).cloned().collect()
+        let distinct = self.distinct.get_or_init(|| {
+            let mut seen = BTreeSet::new();
+            self.slots.iter().filter(|&configuration| seen.insert((&configuration.current, &configuration.next))).cloned().collect()
+        });
+        distinct.clone()
     }
 
     /// The configurations of the slots that are moving between two replica sets.

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -75,6 +75,7 @@ fn move_window(options: &StrongOptions) -> usize {
 pub(crate) struct SlotMoveProgress {
     pub(crate) listed: AtomicU64,
     pub(crate) certified: AtomicU64,
+    has_timed_out: AtomicBool,
 }
 
 /// Drives one slot's move. Returns `true` when all keys are certified, and `false` if the move must restart or has already ended.
@@ -117,7 +118,10 @@ async fn drive_slot(context: &StrongPath, configuration: Arc<Configuration>, pro
                 None => return false,
             },
             Some((key, is_done)) = identities.next() => mover.identified(&key, is_done),
-            () = late => mover.late(),
+            () = late => {
+                progress.has_timed_out.store(true, Ordering::Relaxed);
+                mover.late()
+            }
         };
         let now = mover.progress();
         if now.steps != steps {
@@ -156,6 +160,8 @@ async fn drive_epoch(context: &StrongPath) {
     let mut running = FuturesUnordered::new();
     let mut begun = BTreeSet::new();
     let mut done = Vec::new();
+    // Whether the moves so far needed no retry. On an overloaded machine, more of them at once would only time out together.
+    let mut is_prompt = None;
     loop {
         if context.local.council.status().role != Role::Leader || context.local.view.load().placement.strong.epoch != from {
             return;
@@ -167,7 +173,7 @@ async fn drive_epoch(context: &StrongPath) {
             // An empty slot costs a few small messages, so only the send queue limits how many move at once.
             let is_replica = context.local.view.load().placement.strong.read_set(configuration.slot).any(|node| node == context.local.id());
             let is_empty = is_replica && context.strong.store.slot_totals(configuration.slot).bytes == 0;
-            if running.len() >= options.move_slots.max(if is_empty { options.channel_queue / 4 } else { 0 }) {
+            if running.len() >= options.move_slots.max(if is_empty && is_prompt == Some(true) { options.channel_queue / 4 } else { 0 }) {
                 continue;
             }
             begun.insert(configuration.slot);
@@ -176,6 +182,8 @@ async fn drive_epoch(context: &StrongPath) {
         let until = Instant::now() + PAUSE;
         while let Ok(Some((slot, has_moved))) = tokio::time::timeout_at(until, running.next()).await {
             begun.remove(&slot);
+            let has_timed_out = context.strong.moves.of(slot).has_timed_out.load(Ordering::Relaxed);
+            is_prompt = Some(is_prompt != Some(false) && !has_timed_out);
             if has_moved {
                 done.push(slot);
                 begun.insert(slot);

@@ -48,6 +48,8 @@ const POLL: Duration = Duration::from_millis(50);
 const PROGRESS_AFTER: Duration = Duration::from_secs(10);
 /// The startup timeout.
 const READY_MAX: Duration = Duration::from_secs(60);
+/// The startup timeout of a daemon that serves already, and waits only for the slots to reach their replicas.
+const REDUNDANCY_WAIT_MAX: Duration = Duration::from_secs(300);
 /// The longest wait for the first rebalance. With some settings, a region never gets slots.
 const REBALANCE_WAIT_MAX: Duration = Duration::from_secs(15);
 
@@ -179,8 +181,9 @@ async fn all_ready(specs: &[LaunchSpec], ports: &[RegionPorts]) -> Result<(), Co
     let clients = ports.iter().map(connect).collect::<Result<Vec<_>, _>>()?;
     for (spec, client) in specs.iter().zip(&clients) {
         while let Err(waits_for) = ready(client, specs.len()).await {
-            if begin.elapsed() > READY_MAX {
-                return Err(never_ready(spec, &waits_for));
+            let timeout = if waits_for.contains("not ready (redundancy)") { REDUNDANCY_WAIT_MAX } else { READY_MAX };
+            if begin.elapsed() > timeout {
+                return Err(never_ready(spec, &waits_for, timeout));
             }
             if begin.elapsed() > PROGRESS_AFTER && !is_reported {
                 tell(&format!("still waiting for {}: {waits_for} (log: {})", spec.region, spec.log.display()));
@@ -227,9 +230,9 @@ async fn ready(client: &DaemonClient, count: usize) -> Result<(), String> {
     }
 }
 
-fn never_ready(spec: &LaunchSpec, waits_for: &str) -> CommandFailure {
+fn never_ready(spec: &LaunchSpec, waits_for: &str, timeout: Duration) -> CommandFailure {
     let log = tail(&spec.log).unwrap_or_default();
-    let detail = format!("{} is still not ready after {} s: {waits_for}\n{log}", spec.region, READY_MAX.as_secs());
+    let detail = format!("{} is still not ready after {} s: {waits_for}\n{log}", spec.region, timeout.as_secs());
     CommandFailure::failed("not all regions are ready", detail).advise(format!("Full log: {}", spec.log.display()))
 }
 
