@@ -125,7 +125,7 @@ pub(crate) fn assemble(
         head: watch::Sender::new(head), acknowledged: watch::Sender::new(()), refusals_of_peers: Mutex::new(BTreeMap::new()),
         idle: IdleStreams::default());
     let watermark_exchange = part!(WatermarkExchange uses local, watermarks, operations; owns reports: Mutex::default());
-    let states = part!(StateExchange uses local, watermarks, store);
+    let states = part!(StateExchange uses local, watermarks, store; owns admission: tokio::sync::RwLock::new(()));
     let reads = part!(ReadPath uses local, watermarks, sessions, operations, states, store; owns copies);
     let writes = part!(WritePath uses local, watermarks, sessions, operations, states, reads, store; owns
         retries: RetriedWrites::new(local.options.recent_writes_bytes), actors);

@@ -301,6 +301,10 @@ pub enum Mutation {
     IgnoreLosses,
     /// C1: a daemon that is no replica serves its own writes after the replica has evicted them.
     ServeLostWrites,
+    /// C1: a daemon that is no replica stores its own changes of a set or map without the rest of it.
+    StoreOwnPart,
+    /// C2: a slot's new replica does not learn what the old one has evicted.
+    MoveWithoutLosses,
     /// C2: sends nothing for a logged write that was evicted.
     SkipLostWrites,
     /// C2: a removal from an evicted key has no effect in other regions.

@@ -216,6 +216,35 @@ fn c1_a_daemon_that_is_no_replica_does_not_serve_its_own_write_once_the_replica_
 }
 
 #[test]
+fn c1_a_daemon_that_is_no_replica_stores_the_whole_map_that_it_changes() {
+    let partial_maps = |mutation| {
+        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
+            s.settle_with_slots().await;
+            let paths = Vec::from_iter((0..12).map(|map| format!("/v1/maps/cache/{map}")));
+            for (daemon, field) in [(3, "own"), (1, "other"), (3, "own")] {
+                for path in &paths {
+                    http(&s, daemon, path, &format!(r#"{{"set": {{"{field}": 1}}}}"#)).await;
+                }
+                pause(1_000).await;
+            }
+            // Alone and without its read copies, it serves what it stores.
+            s.stop(3).await;
+            s.cut(3, true);
+            s.restart(3, true).await;
+            pause(15_000).await;
+            let mut count = 0;
+            for path in &paths {
+                let map = http(&s, 3, path, "").await;
+                count += usize::from(map.contains("own") && !map.contains("other"));
+            }
+            count
+        })
+    };
+    assert_eq!(partial_maps(None), 0);
+    assert!(partial_maps(Some(Mutation::StoreOwnPart)) > 0);
+}
+
+#[test]
 fn c2_every_command_that_misses_an_evicted_key_invalidates_it_elsewhere_and_an_addition_does_not() {
     with_small_daemon(None, async |s| {
         let cases = [
@@ -242,6 +271,39 @@ fn c2_every_command_that_misses_an_evicted_key_invalidates_it_elsewhere_and_an_a
             assert_eq!(send(s, 1, CACHE, read).await, expected, "after {commands}");
         }
     });
+}
+
+/// Daemon 3 takes over from its neighbour 0, which has evicted everything. The other regions have not.
+#[test]
+fn c2_a_removal_at_a_new_replica_takes_effect_although_the_old_one_had_evicted_the_key() {
+    let survivors = |mutation| {
+        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
+            lock(&s.shared.budgets).insert(0, (64 << 10, 1 << 20));
+            s.settle_with_slots().await;
+            for key in 0..20 {
+                send(&s, 1, CACHE, &format!("SADD set{key} old")).await;
+            }
+            pause(2_500).await;
+            fill(&s, 0, CACHE, 0..40, "").await;
+            pause(2_500).await;
+            let leaving = s.shared.shape.nodes[0].node;
+            s.at(0, async move |node, _| node.departure(leaving, DepartureOrder::Begin).await).await.expect("it begins");
+            let epoch = async || s.at(3, async |node, _| node.status().placement.epoch_eventual).await;
+            let first_epoch = epoch().await;
+            while epoch().await == first_epoch {
+                pause(50).await;
+            }
+            let mut count = 0;
+            for key in 0..20 {
+                send(&s, 3, CACHE, &format!("SREM set{key} old")).await;
+                pause(300).await;
+                count += usize::from(send(&s, 1, CACHE, &format!("SCARD set{key}")).await != "0");
+            }
+            count
+        })
+    };
+    assert_eq!(survivors(None), 0);
+    assert!(survivors(Some(Mutation::MoveWithoutLosses)) > 0);
 }
 
 #[test]

@@ -52,12 +52,14 @@ impl StateExchange {
         self.drop_lost_lives(&invalidated).await.map_err(|reason| ("store", reason))?;
         let mut commit =
             BatchCommit { states: self, gaps: BTreeMap::new(), to_evict: Vec::new(), oldest: BTreeMap::new(), stored: Stored::All };
+        let admitting = self.admission.read().await;
         let mut set = self.write_set(commit.plan(items).map_err(|reason| ("namespace", reason))?);
         // A peer's stored responses are kept no longer than this node's own.
         let latest = self.local.now().plus_millis(millis(self.local.options.idempotency_ttl) + self.local.options.clock.ahead_ms_max);
         let learned = |entry: AnsweredRequest| Some((RequestKey::new(entry.request).ok()?, entry.answer, entry.until.min(latest)));
         set.learned = answers.into_iter().filter_map(learned).collect();
         commit.store(set).await.map_err(|error| ("store", error.into()))?;
+        drop(admitting);
         // Until the invalidations are settled, a third replica may still send what they have dropped.
         for ((ns, _, key), _) in invalidated {
             self.store.record_loss(ClusterView::slot(&ns, key.as_bytes()), self.local.stamps.last());
@@ -220,6 +222,7 @@ impl BatchCommit<'_> {
             }
             items.extend(record.map(item));
         }
+        let _admitting = self.states.admission.read().await;
         let entries = self.plan(items)?;
         Ok(self.store(self.states.write_set(entries)).await?)
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use isochrone_gossip::Call;
-use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot};
+use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, Slot};
 use isochrone_replica::internal::{Loss, oldest_write, without_lives_through};
 use isochrone_replica::{Entry, Record};
 use isochrone_store::Placed;
@@ -22,6 +22,14 @@ use crate::wire::error::ExchangeError;
 const EVICTION_ATTEMPTS: usize = 16;
 const LOSS_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The time up to which a peer cannot vouch for a key's contents. It has lost writes up to `loss` in the key's slot, and its own contents
+/// of the key, if any, begin at `confirmed_from`.
+pub(super) fn unconfirmed_through(kind: Kind, loss: Hlc, confirmed_from: Option<Hlc>) -> Hlc {
+    // A value from the time of the loss has the lost write. A set may have only later changes of the life that this write began.
+    let through = if kind == Kind::Value { loss.previous() } else { loss };
+    confirmed_from.map_or(through, |from| through.min(from.previous()))
+}
+
 impl StateExchange {
     /// The record of an evictable key. One that cannot be read counts as lost.
     pub(super) fn cached(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &Key) -> Option<Record> {
@@ -39,16 +47,26 @@ impl StateExchange {
 
     /// At a daemon that is no replica, records what the nearest replica has lost as its own loss. Call it after reading the key there.
     pub(super) async fn adopt_replicas_loss(&self, view: &ClusterView, ns: &Namespace, slot: Slot, deadline: Instant) {
-        let request = wire::encode(&RevalidationRequest::Loss(slot));
         for replica in self.local.mesh.rank(&view.replicas(ns, slot).read) {
             let timeout = LOSS_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
-            let response = self.local.mesh.ask(replica, Call::new(wire::REVALIDATE, request.clone(), timeout)).await;
-            if let Ok(Ok(through)) = response.map(|bytes| wire::read::<Hlc>(&bytes))
-                && self.observe_latest(Some(through)).is_ok()
-            {
-                return self.store.record_loss(slot, through);
+            if self.adopt_losses(replica, &[slot], timeout).await.is_ok() {
+                return;
             }
         }
+    }
+
+    /// Records what `peer` has lost in these slots as this daemon's own losses, and returns their times.
+    pub(super) async fn adopt_losses(&self, peer: NodeId, slots: &[Slot], timeout: Duration) -> Result<Vec<Hlc>, ExchangeError> {
+        let request = wire::encode(&RevalidationRequest::Losses(slots.to_vec()));
+        let times: Vec<Hlc> = wire::read(&self.local.mesh.ask(peer, Call::new(wire::REVALIDATE, request, timeout)).await?)?;
+        if times.len() != slots.len() {
+            return Err(ExchangeError::Protocol("the response does not have one loss for each slot"));
+        }
+        self.observe_latest(times.iter().copied().max())?;
+        for (slot, through) in slots.iter().zip(&times) {
+            self.store.record_loss(*slot, *through);
+        }
+        Ok(times)
     }
 
     /// What to store for another node's state of an evictable key, if anything.

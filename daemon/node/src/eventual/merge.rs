@@ -16,6 +16,7 @@ use isochrone_store::Placed;
 use isochrone_store::Store;
 use isochrone_store::WriteSet;
 use isochrone_store::internal::ReplicaStore;
+use tokio::sync::RwLock;
 
 use crate::cluster::identity::HLC_HIGH;
 use crate::cluster::local::LocalNode;
@@ -34,6 +35,9 @@ pub(crate) struct StateExchange {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) watermarks: Arc<MemberWatermarks>,
     pub(crate) store: Store,
+    /// Shared by commits of peers' writes, from their check against the losses until they are stored. Revalidation waits for them after it
+    /// has recorded a loss, or it would miss a key that must go (C2).
+    pub(crate) admission: RwLock<()>,
 }
 
 impl StateExchange {
@@ -67,6 +71,7 @@ impl StateExchange {
     /// Merges other nodes' records into the store. With `log`, it replicates those that change a key.
     pub(crate) async fn merge(&self, entries: Vec<Entry>, log: bool) -> Result<Committed, ExchangeError> {
         self.evict(&self.outdated_by(&entries)).await?;
+        let _admitting = self.admission.read().await;
         Ok(self.store.commit(WriteSet { log, ..self.merge_set(entries) }).await?)
     }
 

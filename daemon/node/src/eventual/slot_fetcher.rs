@@ -21,14 +21,17 @@ use isochrone_council::{Command, Role, SlotClass};
 use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Epoch, Hlc, Key, Kind, Namespace, NodeId, Slot, lock};
 use isochrone_replica::Entry;
+use isochrone_replica::internal::oldest_write;
 use isochrone_store::Store;
 
 use crate::cluster::local::LocalNode;
 use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
+use crate::eventual::losses::unconfirmed_through;
 use crate::eventual::merge::RecordToDrop;
 use crate::eventual::merge::StateExchange;
 use crate::eventual::repair::AntiEntropy;
+use crate::options::Mutation;
 use crate::wire::error::ExchangeError;
 use crate::wire::{self, FetchRequest, FetchResponse, FilledRequest, FilledResponse, SlotPage};
 
@@ -207,7 +210,7 @@ async fn fetch_from(context: &SlotFetcher, source: NodeId, epoch: Epoch, slots: 
     while !slots.is_empty() {
         let response = fetch(context, source, FetchRequest { slots: slots.iter().copied().collect(), after: after.clone(), epoch }).await?;
         let bytes: usize = response.pages.iter().flat_map(|p| &p.entries).map(|e| e.record.bytes() + e.key.as_bytes().len()).sum();
-        after = commit_pages(context, slots, after, response).await?;
+        after = commit_pages(context, source, slots, after, response).await?;
         metrics::counter!("isochrone_node_fill_bytes_total").increment(bytes as u64);
         let pace = bytes as f64 * CONCURRENT_FETCHES as f64 / context.local.options.move_bytes_per_second.max(1) as f64;
         tokio::time::sleep(Duration::from_secs_f64(pace.min(5.0))).await;
@@ -218,6 +221,7 @@ async fn fetch_from(context: &SlotFetcher, source: NodeId, epoch: Epoch, slots: 
 /// Commits the pages. Returns the position at which to continue in the first remaining slot.
 async fn commit_pages(
     context: &SlotFetcher,
+    source: NodeId,
     slots: &mut VecDeque<Slot>,
     after: SlotCursor,
     response: FetchResponse,
@@ -227,13 +231,15 @@ async fn commit_pages(
     if response.pages.is_empty() {
         return Err(ExchangeError::Protocol("the response contains no page"));
     }
+    let mut pages = Vec::new();
     for page in response.pages {
         if slots.get(full) != Some(&page.slot) {
             return Err(ExchangeError::Protocol("the response has a slot's page out of order"));
         }
         to_drop.extend(stale_local_records(context, &place, &page, response.stable_through)?);
-        entries.extend(page.entries);
-        place = page.next;
+        entries.extend(page.entries.iter().cloned());
+        let begin = std::mem::replace(&mut place, page.next.clone());
+        pages.push((begin, page));
         if place.is_some() {
             break;
         }
@@ -247,8 +253,53 @@ async fn commit_pages(
     if !to_drop.is_empty() {
         context.store.forget(to_drop).await?;
     }
+    if context.local.has_cache_rule(Mutation::MoveWithoutLosses) {
+        inherit_losses(context, source, &pages).await?;
+    }
     slots.drain(..full);
     Ok(place)
+}
+
+/// Adopts what the source has evicted from the slots of these pages, and evicts what it cannot vouch for. Otherwise this replica would
+/// take a part of an evicted key for the whole, and a removal from one would not reach the other regions (C1, C2).
+async fn inherit_losses(context: &SlotFetcher, source: NodeId, pages: &[(SlotCursor, SlotPage)]) -> Result<(), ExchangeError> {
+    let slots = Vec::from_iter(pages.iter().map(|(_, page)| page.slot));
+    let losses = context.states.adopt_losses(source, &slots, context.local.options.read_deadline).await?;
+    drop(context.states.admission.write().await);
+    let view = context.local.view.load_full();
+    let mut unconfirmed = Vec::new();
+    for ((after, page), loss) in pages.iter().zip(losses).filter(|(_, loss)| *loss > Hlc::ZERO) {
+        let confirmed: BTreeMap<_, _> = page.entries.iter().map(|e| ((&e.ns, e.kind, &e.key), oldest_write(&e.record))).collect();
+        visit_local_records(context, after, page, |Entry { ns, kind, key, record }| {
+            let through = unconfirmed_through(*kind, loss, confirmed.get(&(ns, *kind, key)).copied().flatten());
+            if view.is_evictable(ns) && oldest_write(record).is_some_and(|oldest| oldest <= through) {
+                unconfirmed.push(((ns.clone(), *kind, key.clone()), through));
+            }
+        })?;
+    }
+    context.states.evict(&unconfirmed).await.map(drop)
+}
+
+/// Visits this node's records in the range of a page that begins after `after`.
+fn visit_local_records(
+    context: &SlotFetcher,
+    after: &SlotCursor,
+    page: &SlotPage,
+    mut visit: impl FnMut(&Entry),
+) -> Result<(), ExchangeError> {
+    if context.store.slot_totals(page.slot).keys == 0 {
+        return Ok(());
+    }
+    let in_range = |e: &Entry| page.next.as_ref().is_none_or(|(ns, kind, key)| (&e.ns, e.kind, &e.key) <= (ns, *kind, key));
+    let mut place = after.clone();
+    loop {
+        let own = context.store.scan_slot(page.slot, place.as_ref(), context.local.options.page_bytes)?;
+        own.entries.iter().filter(|e| in_range(e)).for_each(&mut visit);
+        match own.next {
+            Some(next) if own.entries.last().is_some_and(in_range) => place = Some(next),
+            _ => return Ok(()),
+        }
+    }
 }
 
 async fn fetch(context: &SlotFetcher, source: NodeId, request: FetchRequest) -> Result<FetchResponse, ExchangeError> {
@@ -268,27 +319,18 @@ fn stale_local_records(
     page: &SlotPage,
     stable_through: Hlc,
 ) -> Result<Vec<RecordToDrop>, ExchangeError> {
-    let slot = page.slot;
-    if context.store.slot_totals(slot).keys == 0 {
-        return Ok(Vec::new());
-    }
     let there: BTreeSet<(&Namespace, Kind, &Key)> = page.entries.iter().map(|e| (&e.ns, e.kind, &e.key)).collect();
-    let in_range = |e: &Entry| page.next.as_ref().is_none_or(|(ns, kind, key)| (&e.ns, e.kind, &e.key) <= (ns, *kind, key));
     let (now, skew_ms) = (context.local.now(), context.local.options.clock.ahead_ms_max);
     let counts =
         |e: &Entry| e.kind != Kind::Value && e.record.as_typed().is_some_and(|typed| !typed.is_spent(now, skew_ms, stable_through));
     let is_dead = |e: &Entry| e.record.version.hlc <= stable_through && !there.contains(&(&e.ns, e.kind, &e.key)) && !counts(e);
     let mut to_drop = Vec::new();
-    let mut place = after.clone();
-    loop {
-        let own = context.store.scan_slot(slot, place.as_ref(), context.local.options.page_bytes)?;
-        let forget = |e: &Entry| (slot, e.ns.clone(), e.kind, e.key.clone(), e.record.version);
-        to_drop.extend(own.entries.iter().filter(|e| in_range(e) && is_dead(e)).map(forget));
-        match own.next {
-            Some(next) if own.entries.last().is_some_and(in_range) => place = Some(next),
-            _ => return Ok(to_drop),
+    visit_local_records(context, after, page, |e| {
+        if is_dead(e) {
+            to_drop.push((page.slot, e.ns.clone(), e.kind, e.key.clone(), e.record.version));
         }
-    }
+    })?;
+    Ok(to_drop)
 }
 
 impl SlotFetcher {

@@ -10,7 +10,7 @@ use isochrone_ident::{Hlc, Kind, NodeId, Version};
 
 use super::changes::ObjectChanges;
 use super::element::{Dot, Element};
-use super::{EditStamp, RedisObject, after, supersedes};
+use super::{EditStamp, Expiry, RedisObject, after, supersedes};
 use crate::{Delta, Record, State};
 
 /// What a cache may have lost of a key.
@@ -77,7 +77,12 @@ pub fn disown(held: Option<&Record>, stamp: &EditStamp, lost_through: Hlc) -> Op
     Some(Record::changed(held.cloned(), |object| {
         object.lost_through = through;
         object.is_stub = !object.exists();
+        let deadline = object.deadline();
         object.reset_to(after(through));
+        // The deadline may have been set before the oldest part that remains (C4).
+        if object.exists() && object.deadline() != deadline {
+            object.expiry = Some(Expiry { set: Dot::of(stamp.version), deadline });
+        }
         object.note_write(stamp.version.node, stamp.version.hlc);
     }))
 }
@@ -87,11 +92,13 @@ pub fn disown(held: Option<&Record>, stamp: &EditStamp, lost_through: Hlc) -> Op
 pub fn disownable_through(held: Option<&Record>, lost_through: Hlc) -> Option<Hlc> {
     let noted = held.and_then(Record::as_object).map_or(Hlc::ZERO, |object| object.lost_through);
     let through = match held.and_then(oldest_write) {
-        Some(oldest) if oldest <= noted => return None,
-        Some(_) => noted,
+        // Contents from before the loss prove nothing, because they may come from another state that began after a loss.
+        Some(oldest) => noted.min(oldest.previous()),
         None => noted.max(lost_through),
     };
-    (through > held.map_or(Hlc::ZERO, deleted_through)).then_some(through)
+    // A stub may have dropped its contents only here, because a pull had failed.
+    let is_stub = held.and_then(stub_through).is_some();
+    (is_stub || through > held.map_or(Hlc::ZERO, deleted_through)).then_some(through)
 }
 
 /// The time up to which a value's record replaces whatever its replica had received.

@@ -8,6 +8,7 @@ mod hazards;
 mod histories;
 mod hostile;
 mod lives;
+mod losses;
 mod model;
 mod objects;
 mod world;

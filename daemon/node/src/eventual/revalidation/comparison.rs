@@ -1,6 +1,6 @@
 //! The requester's side: pulls the entries that a peer has newer, and evicts those that the peer cannot vouch for.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use futures_util::future::try_join_all;
 use isochrone_config::Retention;
 use isochrone_gossip::{Call, Traffic};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId};
-use isochrone_replica::internal::oldest_write;
-use isochrone_replica::supersedes;
+use isochrone_replica::internal::{oldest_write, stub_through};
+use isochrone_replica::{Record, supersedes};
 use isochrone_store::WriteError;
 use isochrone_store::internal::ReplicaStore;
 use serde::de::DeserializeOwned;
@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use super::Revalidation;
 use super::listing::{KEYS_AT_ONCE, RevalidationRequest, VersionPage, VersionQuery};
 use crate::cluster::view::ClusterView;
+use crate::eventual::losses::unconfirmed_through;
 use crate::eventual::pull::RecordName;
 use crate::wire;
 use crate::wire::error::ExchangeError;
@@ -43,13 +44,31 @@ pub(crate) struct CacheTally {
     evicted: usize,
 }
 
-/// What to do about a page. Each key comes with the time up to which this daemon's contents are outdated.
+/// A key as a peer has listed it.
+pub(super) struct ListedKey {
+    pub(super) name: RecordName,
+    pub(super) written_at: Hlc,
+    pub(super) has_contents: bool,
+}
+
+impl ListedKey {
+    /// Whether the peer's present record has what it listed. It may have evicted that, and then stored a stub or begun the key again.
+    fn is_included_in(&self, record: &Record) -> bool {
+        if !self.has_contents || record.as_typed().is_none() {
+            return true;
+        }
+        stub_through(record).is_none() && oldest_write(record).is_none_or(|oldest| oldest <= self.written_at)
+    }
+}
+
+/// What to do about a page.
 #[derive(Default)]
 struct Differences {
+    /// Each with the time up to which this daemon's contents are outdated.
     to_evict: Vec<(RecordName, Hlc)>,
-    to_pull: Vec<(RecordName, Hlc)>,
+    to_pull: Vec<ListedKey>,
     /// This daemon wrote them before its crash, so it must replicate them.
-    to_recover: Vec<(RecordName, Hlc)>,
+    to_recover: Vec<ListedKey>,
     to_push: Vec<RecordName>,
 }
 
@@ -92,6 +111,11 @@ impl Revalidation {
             let view = self.local.view.load_full();
             page.losses.retain(|slot, _| cause == Cause::Lapse || (cause == Cause::Crash && view.is_full(peer, &query.ns, *slot)));
             self.states.observe_latest(page.losses.values().copied().max())?;
+            // An older write of another member may still arrive for a key that the peer has lost.
+            for (slot, at) in &page.losses {
+                self.store.record_loss(*slot, *at);
+            }
+            drop(self.states.admission.write().await);
             tally.compared += page.rows.len() as u64;
             let requester = Arc::clone(self);
             let asked = query.clone();
@@ -114,10 +138,6 @@ impl Revalidation {
     fn differences(&self, query: &VersionQuery, page: &VersionPage, cause: Cause) -> Result<Differences, ExchangeError> {
         let VersionQuery { ns, kind, since, .. } = query;
         let view = self.local.view.load_full();
-        // An older write of another member may still arrive for a key that the peer has lost.
-        for (slot, at) in &page.losses {
-            self.store.record_loss(*slot, *at);
-        }
         let mut differences = Differences { to_evict: self.unconfirmed(query, page)?, ..Differences::default() };
         for (key, row) in page.rows.iter().filter(|(_, row)| row.version.hlc > *since) {
             let slot = ClusterView::slot(ns, key.as_bytes());
@@ -132,10 +152,11 @@ impl Revalidation {
             if held.is_some_and(|held| includes(held, row.version)) {
                 continue;
             }
+            let listed = ListedKey { name, written_at: row.version.hlc, has_contents: row.oldest.is_some() };
             if cause != Cause::Repair && row.requesters_write.is_some_and(|at| *since < at && at < self.started) {
-                differences.to_recover.push((name, row.version.hlc));
+                differences.to_recover.push(listed);
             } else if is_replica && (held.is_some() || (cause != Cause::Repair && row.version.hlc > self.store.lost_through(slot))) {
-                differences.to_pull.push((name, row.version.hlc));
+                differences.to_pull.push(listed);
             }
         }
         Ok(differences)
@@ -152,8 +173,7 @@ impl Revalidation {
             let listing = self.store.list(ns, *kind, b"", after.as_ref().map(Key::as_bytes), KEYS_AT_ONCE, &has_loss)?;
             for listed in listing.items.into_iter().filter(|listed| listed.live && is_in_range(&listed.key)) {
                 let slot = ClusterView::slot(ns, listed.key.as_bytes());
-                let confirmed_from = page.rows.get(&listed.key).and_then(|row| row.oldest).unwrap_or(Hlc(u64::MAX));
-                let through = page.losses[&slot].min(confirmed_from).previous();
+                let through = unconfirmed_through(*kind, page.losses[&slot], page.rows.get(&listed.key).and_then(|row| row.oldest));
                 if self.states.cached(slot, ns, *kind, &listed.key).as_ref().and_then(oldest_write).is_some_and(|oldest| oldest <= through)
                 {
                     keys.push(((ns.clone(), *kind, listed.key), through));
@@ -168,16 +188,20 @@ impl Revalidation {
     }
 
     /// Pulls keys, and evicts those that the peer has lost meanwhile. With `log`, it replicates them. Returns the number that changed.
-    pub(super) async fn pull(&self, peer: NodeId, mut keys: &[(RecordName, Hlc)], log: bool) -> Result<u64, ExchangeError> {
+    pub(super) async fn pull(&self, peer: NodeId, mut keys: &[ListedKey], log: bool) -> Result<u64, ExchangeError> {
         let mut changed = 0;
         while !keys.is_empty() {
-            let names: Vec<RecordName> = keys.iter().take(KEYS_AT_ONCE).map(|(name, _)| name.clone()).collect();
+            let names: Vec<RecordName> = keys.iter().take(KEYS_AT_ONCE).map(|listed| listed.name.clone()).collect();
             let mut page = self.states.pull_page(peer, &names, Traffic::Bulk).await?;
             let (covered, rest) = keys.split_at(page.looked_at);
             keys = rest;
             page.entries.retain(|entry| self.local.view.load().is_evictable(&entry.ns));
             self.states.observe_times(&page.entries)?;
-            let mut found: BTreeSet<Key> = page.entries.iter().map(|entry| entry.key.clone()).collect();
+            let records: BTreeMap<&Key, &Record> = page.entries.iter().map(|entry| (&entry.key, &entry.record)).collect();
+            let is_lost = |listed: &&ListedKey| !records.get(&listed.name.2).is_some_and(|record| listed.is_included_in(record));
+            let outdated = |listed: &ListedKey| (listed.name.clone(), listed.written_at);
+            let lost = Vec::from_iter(covered.iter().filter(is_lost).map(outdated));
+            self.states.evict(&lost).await?;
             match self.states.merge(page.entries, log).await {
                 Ok(committed) => {
                     changed += committed.outcomes.iter().filter(|outcome| outcome.taken).count() as u64;
@@ -186,11 +210,11 @@ impl Revalidation {
                     }
                 }
                 // One of them is larger than this cache.
-                Err(ExchangeError::Write(WriteError::Full(_))) => found.clear(),
+                Err(ExchangeError::Write(WriteError::Full(_))) => {
+                    self.states.evict(&Vec::from_iter(covered.iter().map(outdated))).await?;
+                }
                 Err(error) => return Err(error),
             }
-            let missing: Vec<_> = covered.iter().filter(|((_, _, key), _)| !found.contains(key)).cloned().collect();
-            self.states.evict(&missing).await?;
         }
         Ok(changed)
     }

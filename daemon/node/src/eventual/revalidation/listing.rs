@@ -13,6 +13,7 @@ use isochrone_store::internal::ReplicaStore;
 use serde::{Deserialize, Serialize};
 
 use super::Revalidation;
+use super::comparison::ListedKey;
 use crate::cluster::view::ClusterView;
 use crate::eventual::pull::RecordName;
 use crate::wire;
@@ -31,8 +32,8 @@ pub(crate) enum RevalidationRequest {
     List(VersionQuery),
     /// Asks the receiver to pull these keys from the sender. The response is the number that changed.
     Pull(Vec<RecordName>),
-    /// The response is the time of the latest write that the receiver has lost in the slot.
-    Loss(Slot),
+    /// The response is the time of the latest write that the receiver has lost in each of these slots.
+    Losses(Vec<Slot>),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -71,10 +72,12 @@ impl Revalidation {
                 wire::encode(&self.local.run_blocking(move || responder.page(from, &query)).await?)
             }
             RevalidationRequest::Pull(names) => {
-                let keys: Vec<_> = names.into_iter().map(|name| (name, Hlc::ZERO)).collect();
+                let keys: Vec<_> = names.into_iter().map(|name| ListedKey { name, written_at: Hlc::ZERO, has_contents: false }).collect();
                 wire::encode(&self.pull(from, &keys, false).await?)
             }
-            RevalidationRequest::Loss(slot) => wire::encode(&self.store.lost_through(slot)),
+            RevalidationRequest::Losses(slots) => {
+                wire::encode(&Vec::from_iter(slots.into_iter().map(|slot| self.store.lost_through(slot))))
+            }
         })
     }
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use isochrone_command::{Datum, Level, Receipt, Refusal, SessionToken, Source, TypedWrite, TypedWritten};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version};
-use isochrone_replica::{Causes, Change, ChangeRefused, Record, Session, Stamp, TypedLimits};
+use isochrone_replica::{Causes, Change, ChangeRefused, Entry, Record, Session, Stamp, TypedLimits};
 use isochrone_store::internal::ReplicaStore;
 use isochrone_store::{Committed, Durability, KeptAnswer, Placed, RequestKey, Write, WriteError, WriteSet};
 use tokio::time::Instant;
@@ -76,7 +76,8 @@ impl WritePath {
         let PendingChange { ns, kind, key, slot, .. } = &pending;
         let wanted = KeyLookup { spec, slot: *slot, ns, kind: *kind, key, session: &session, deadline };
         let observed = self.observe_for(&view, &wanted, &pending, level).await?;
-        let is_whole = observed.is_some();
+        // A response that showed more than this daemon stores would hide from its client that the write began the key again (C1).
+        let is_whole = observed.is_some() || self.is_remote_cache(&view, &wanted, &pending);
         let ended = self.apply_change(&view, &wanted, &pending, observed).await?;
         if level == Level::Quorum {
             let logged = match &ended {
@@ -122,6 +123,11 @@ impl WritePath {
         })
     }
 
+    /// Whether the key is evictable and this daemon is not one of its replicas.
+    fn is_remote_cache(&self, view: &ClusterView, wanted: &KeyLookup<'_>, pending: &PendingChange) -> bool {
+        pending.evictable && self.local.has_cache_rules() && !view.reads_here(wanted.spec, wanted.slot)
+    }
+
     /// The state to merge before the change, if it needs one.
     async fn observe_for(
         &self,
@@ -130,7 +136,7 @@ impl WritePath {
         pending: &PendingChange,
         level: Level,
     ) -> Result<Option<Record>, Refusal> {
-        let is_remote_cache = pending.evictable && self.local.has_cache_rules() && !view.reads_here(wanted.spec, wanted.slot);
+        let is_remote_cache = self.is_remote_cache(view, wanted, pending);
         if convert::needs_observed_state(&pending.change) {
             let observed = self.observe(view, wanted, level).await?;
             if is_remote_cache {
@@ -145,9 +151,18 @@ impl WritePath {
         let wanted = KeyLookup { deadline: wanted.deadline.min(Instant::now() + SESSION_WAIT_MAX), ..*wanted };
         // A partitioned region still accepts the change (E5), and responds with what it knows.
         let observed = self.observe(view, &wanted, level).await.ok().flatten();
-        // What is merged is also replicated, so a daemon that has a base for the change does without.
-        let has_base = !is_behind && self.store.contains(wanted.slot, wanted.ns, wanted.kind, wanted.key);
-        Ok(if has_base { None } else { observed })
+        if is_behind || !self.store.contains(wanted.slot, wanted.ns, wanted.kind, wanted.key) {
+            return Ok(observed);
+        }
+        // Peers may pull this daemon's record, so it must be whole. A merge in the change's own commit would replicate all of it each time.
+        if let Some(record) = observed
+            && !self.local.options.has_planted_bug(Mutation::StoreOwnPart)
+        {
+            let entry = Entry { ns: pending.ns.clone(), kind: pending.kind, key: pending.key.clone(), record };
+            let set = self.states.write_set(vec![Placed::merging(pending.slot, entry, true)]);
+            self.store.commit(set).await.map_err(|error| refusal_of(&error))?;
+        }
+        Ok(None)
     }
 
     /// Fetches the state that a change acts on. Returns `None` if the local store already has it.
