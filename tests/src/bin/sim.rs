@@ -10,6 +10,9 @@ use tests::proxy::{self, Form};
 use tests::run::{EXACT, Outcome, Plan, again};
 use tests::violation::ViolationKind;
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Seeds that are a multiple of this run twice, to check that the simulation is deterministic.
 const RUN_TWICE_EVERY: u64 = 20;
 

@@ -28,6 +28,8 @@ const SCALE: Scale = Scale {
     log_age: Duration::from_secs(10),
     loss_window: Duration::from_secs(1),
 };
+/// The default buffers would take longer than the soak to fill, and look like a leak.
+const SMALL_BUFFERS: &str = "[watch]\nrecent_bytes = \"1MiB\"\n[store]\nmemory_bytes = \"8MiB\"\n";
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(120);
 
 struct Processes {
@@ -44,7 +46,7 @@ pub async fn run(time: Duration, seed: u64) -> Report {
     let redis = std::array::from_fn(|_| free_address());
     let settings = |daemon: usize| {
         format!(
-            "[redis]\nlisten = \"{}\"\n[replication]\nhint_age_max = \"{}s\"\n[store]\nevictable_bytes = \"{}KiB\"\n",
+            "[redis]\nlisten = \"{}\"\n[replication]\nhint_age_max = \"{}s\"\n{SMALL_BUFFERS}evictable_bytes = \"{}KiB\"\n",
             redis[daemon],
             SCALE.log_age.as_secs(),
             SCALE.budgets[daemon % REGIONS] >> 10

@@ -86,11 +86,27 @@ fn t3a_reading_accounts_one_by_one_is_caught() {
     assert!(ViolationKind::BankSum.is_among(&caught), "{caught:?}");
 }
 
+/// A partitioned daemon loses power right after it has acknowledged each write. A random crash rarely comes before the next sync.
 #[test]
 fn e5_acknowledging_before_the_sync_is_caught() {
-    let crashes: Vec<Planned> =
-        (0..9).map(|n| at(1_000 + n * 1_100, 500, Fault::Crash { node: n as usize % 3, after_writes: 0 })).collect();
-    assert_caught(Mutation::AcknowledgeUnsynced, 4, &crashes, &[ViolationKind::StaleRead, ViolationKind::LostWrite]);
+    let lost = |mutation| {
+        play(&scripted(mutation), async |s| {
+            let mut lost = 0;
+            s.settle(3).await;
+            for round in 0..5 {
+                let key = format!("data/{round}");
+                s.cut(2, true);
+                assert!(s.put(2, &key, "kept").await < 300);
+                s.restart(2, true).await;
+                s.cut(2, false);
+                s.settle(3).await;
+                lost += usize::from(s.value(2, &key).await != "kept");
+            }
+            lost
+        })
+    };
+    assert_eq!(lost(None), 0);
+    assert!(lost(Some(Mutation::AcknowledgeUnsynced)) > 0);
 }
 
 #[test]
