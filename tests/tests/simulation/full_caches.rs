@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use http::Method;
 use isochrone_edge::{DepartureOrder, LifecycleOperator, Operator};
-use isochrone_node::Mutation;
+use isochrone_node::{Mutation, NodeOptions};
 use tests::cache::{Wrong, simulated};
 use tests::redis::{CACHE, CLUSTER_FILE, Connection, DATA};
 use tests::run::Plan;
@@ -27,8 +27,30 @@ fn c1_a_planted_bug_leaves_part_of_a_key() {
 }
 
 #[test]
-fn c2_planted_bugs_lose_an_invalidation() {
-    assert_caught(&[(Mutation::NoDisowning, 7), (Mutation::NoRevalidation, 23)], Wrong::OldValue);
+fn c2_a_planted_bug_loses_an_invalidation() {
+    assert_caught(&[(Mutation::NoDisowning, 1)], Wrong::OldValue);
+}
+
+#[test]
+fn c2_a_region_that_was_away_for_longer_than_the_log_lasts_serves_no_old_value() {
+    let served = |mutation| {
+        let tune: fn(&mut NodeOptions) = |options| options.hints.age_max = Duration::from_secs(3);
+        play(&Plan { cluster_file: CLUSTER_FILE, tune: Some(tune), ..scripted(mutation) }, async |s| {
+            s.settle(3).await;
+            send(&s, 0, CACHE, "MSET overwritten old deleted old").await;
+            pause(1_000).await;
+            s.cut(2, true);
+            // What was sent before the connection timed out would be retransmitted.
+            pause(15_000).await;
+            send(&s, 0, CACHE, "SET overwritten new").await;
+            send(&s, 0, CACHE, "DEL deleted").await;
+            pause(10_000).await;
+            s.cut(2, false);
+            pause(10_000).await;
+            send(&s, 2, CACHE, "MGET overwritten deleted").await.matches("old").count()
+        })
+    };
+    assert_eq!([None, Some(Mutation::NoRevalidation)].map(served), [0, 2]);
 }
 
 #[test]

@@ -7,15 +7,17 @@ use isochrone_node::{Mutation, NodeOptions};
 use tests::run::Plan;
 use tests::scenario::{Scenario, pause, play};
 use tests::shape::Shape;
+use tests::shared::elapsed;
 
 use crate::scripted;
 
 const KEYS: usize = 60;
 const LATE: usize = 3;
+const SWEEP_MS: u64 = 8_000;
 
 /// Four daemons that start at different times, so that their sweeps of 8 s are out of step.
 fn plan(mutation: Option<Mutation>) -> Plan {
-    let tune: fn(&mut NodeOptions) = |options| options.sweep = (Duration::from_millis(125), 64);
+    let tune: fn(&mut NodeOptions) = |options| options.sweep = (Duration::from_millis(SWEEP_MS / 64), 64);
     Plan { shape: Some(Shape::of(4, 1, false, 1)), tune: Some(tune), ..scripted(mutation) }
 }
 
@@ -38,7 +40,8 @@ fn e7_deleted_and_expired_keys_stay_gone_at_a_daemon_that_accepted_them_and_is_n
     let seen = |mutation| {
         play(&plan(mutation), async |s| {
             s.settle(4).await;
-            pause(3_000).await;
+            // Half a sweep after the others, however long the cluster took to form.
+            pause(SWEEP_MS - (elapsed().as_millis() as u64 + SWEEP_MS / 2) % SWEEP_MS).await;
             s.restart(LATE, true).await;
             pause(500).await;
             s.settle(4).await;
