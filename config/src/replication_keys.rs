@@ -67,8 +67,9 @@ pub(crate) const REPLICATION: &[KeySpec] = &[
     KeySpec::new(
         "replication.hint_bytes_max",
         bytes(ByteSize::kib(64), ByteSize::gib(1 << 20)),
-        "The maximum disk space for writes kept for unreachable replicas (hinted handoff). Above it, the replica that is furthest behind \
-         lapses: no more writes are kept for it, and anti-entropy repairs it later (rule E5). `isochrone status` shows lapsed replicas.",
+        "The maximum disk space for writes kept for unreachable replicas (hinted handoff). Above it, or above half of the space for \
+         durable data, the replica that is furthest behind lapses: no more writes are kept for it, and anti-entropy repairs it later \
+         (rule E5). `isochrone status` shows lapsed replicas.",
     )
     .default("512MiB"),
     KeySpec::new(

@@ -80,4 +80,5 @@ pub mod internal {
     pub use crate::object::loss::{
         Loss, disown, disownable_through, oldest_write, stub, stub_of, stub_through, without_contents, without_lives_through,
     };
+    pub use crate::typed::expiry::{extend_open_lives, has_several_lives, without_lives};
 }

@@ -29,6 +29,9 @@ pub trait ReplicaStore {
     /// Stores each write's record without merging, if the tables still have the record that comes with it. Returns the number replaced.
     fn replace(&self, records: Vec<(Placed, Record)>) -> impl Future<Output = Result<u64, WriteError>> + Send;
 
+    /// The budget of durable data and the operation log.
+    fn durable_bytes_max(&self) -> u64;
+
     /// The share of the durable budget that is in use.
     fn durable_usage(&self) -> f64;
 }
@@ -63,6 +66,10 @@ impl ReplicaStore for Store {
 
     async fn replace(&self, records: Vec<(Placed, Record)>) -> Result<u64, WriteError> {
         self.submit(|reply| CommitJob::Replace { records, reply }).await
+    }
+
+    fn durable_bytes_max(&self) -> u64 {
+        self.durable_bytes_max
     }
 
     fn durable_usage(&self) -> f64 {

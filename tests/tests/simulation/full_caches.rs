@@ -374,6 +374,78 @@ fn c7_expired_values_free_their_space_while_a_member_is_away() {
     assert!(accepted(Some(Mutation::KeepExpired)) < 40);
 }
 
+/// Writes 20 maps of 10 KB that expire after a second, and returns how many were accepted.
+async fn fill_maps(s: &Scenario, round: usize) -> usize {
+    let body = format!(r#"{{"set": {{"text": "{}"}}}}"#, "x".repeat(10_000));
+    let mut accepted = 0;
+    for key in 0..20 {
+        accepted += usize::from(http(s, 0, &format!("/v1/maps/data/fill{round}.{key}?ttl=1s"), &body).await.contains("text"));
+    }
+    accepted
+}
+
+#[test]
+fn c7_expired_http_maps_and_their_log_entries_free_their_space_while_a_member_is_away() {
+    let accepted = |mutation| {
+        with_small_daemon(mutation, async |s| {
+            s.cut(2, true);
+            let mut accepted = 0;
+            for round in 0..7 {
+                accepted += fill_maps(s, round).await;
+                pause(10_000).await;
+            }
+            accepted
+        })
+    };
+    assert_eq!(accepted(None), 140);
+    assert!(accepted(Some(Mutation::KeepExpired)) < 90);
+}
+
+#[test]
+fn c7_a_map_that_a_partitioned_region_kept_alive_returns_whole_and_can_be_extended() {
+    with_small_daemon(None, async |s| {
+        let path = "/v1/maps/data/session";
+        let touch = async |daemon| {
+            for _ in 0..15 {
+                http(s, daemon, &format!("{path}?ttl=3s"), r#"{"set": {"seen": 1}}"#).await;
+                pause(1_000).await;
+            }
+        };
+        fill(s, 0, DATA, 0..40, "").await;
+        http(s, 0, &format!("{path}?ttl=5s"), &format!(r#"{{"set": {{"user": "{}"}}}}"#, "x".repeat(1_000))).await;
+        pause(3_000).await;
+        s.cut(2, true);
+        touch(2).await;
+        assert_eq!(http(s, 0, path, "").await, "404");
+        s.cut(2, false);
+        touch(2).await;
+        touch(0).await;
+        for daemon in 0..3 {
+            assert!(http(s, daemon, path, "").await.contains("user"), "at daemon {daemon}");
+        }
+    });
+}
+
+#[test]
+fn c1_a_map_or_counter_that_two_regions_began_at_once_expires_as_a_whole() {
+    with_small_daemon(None, async |s| {
+        let write = async |daemon: usize, ttl: u32| {
+            for ns in ["cache", "data"] {
+                http(s, daemon, &format!("/v1/maps/{ns}/key?ttl={ttl}s"), &format!(r#"{{"set": {{"from{daemon}": 1}}}}"#)).await;
+                http(s, daemon, &format!("/v1/counters/{ns}/key?ttl={ttl}s"), r#"{"add": 1}"#).await;
+            }
+        };
+        tokio::join!(biased; write(0, 1), write(1, 1));
+        pause(500).await;
+        write(2, 60).await;
+        pause(1_200).await;
+        for (daemon, ns) in (0..3).flat_map(|daemon| [(daemon, "cache"), (daemon, "data")]) {
+            assert_eq!(http(s, daemon, &format!("/v1/maps/{ns}/key"), "").await.matches("from").count(), 3, "{ns} at {daemon}");
+            assert_eq!(http(s, daemon, &format!("/v1/counters/{ns}/key"), "").await.trim(), r#"{"value":3}"#, "{ns} at {daemon}");
+        }
+    });
+}
+
 #[test]
 fn c7_a_full_replica_receives_deletes_and_cache_writes_and_the_rest_once_it_has_space() {
     let seen = |mutation| {

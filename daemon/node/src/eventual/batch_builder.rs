@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use isochrone_ident::{Hlc, NodeId, Slot, Version};
-use isochrone_replica::internal::{Loss, ObjectChanges};
+use isochrone_replica::internal::{Loss, ObjectChanges, has_several_lives};
 use isochrone_replica::{Causes, Record, Sequence, is_object_version};
 use isochrone_store::internal::ReplicaStore;
 use isochrone_store::{Logged, RequestKey};
@@ -151,7 +151,7 @@ impl<'a> BatchBuilder<'a> {
         }
         let Some(record) = record else { return Ok([invalidation, None]) };
         // A cache may have lost the other parts of a counter.
-        let own_part = if is_cache { None } else { record.as_typed().and_then(|typed| typed.part_of(local.id())) };
+        let own_part = record.as_typed().filter(|typed| !is_cache && !has_several_lives(typed)).and_then(|typed| typed.part_of(local.id()));
         let body = match own_part {
             Some(delta) => ItemBody::Delta { version: last, delta, causes: record.causes },
             None => self.unsent_part(name, record, last),

@@ -8,7 +8,7 @@ use isochrone_ident::Kind;
 use isochrone_ident::Namespace;
 use isochrone_ident::Slot;
 use isochrone_ident::Version;
-use isochrone_replica::internal::{oldest_write, without_contents};
+use isochrone_replica::internal::{oldest_write, without_contents, without_lives};
 use isochrone_replica::{Entry, Record};
 use isochrone_store::Committed;
 use isochrone_store::Durability;
@@ -100,17 +100,22 @@ impl StateExchange {
         }
     }
 
-    /// The small record that replaces a durable value which has expired but is not settled (C7). If another region has extended the
-    /// deadline, a collection returns without the elements that this one has added meanwhile. So it stays while space is plentiful.
+    /// The small record that replaces a durable key which has expired but is not settled (C7). If another region has extended the
+    /// deadline, a collection may return without the elements that this one has added meanwhile. So it stays while space is plentiful.
     pub(crate) fn remainder_of(&self, Entry { ns, kind, record, .. }: &Entry) -> Option<Record> {
-        let has_expired = *kind == Kind::Value && oldest_write(record).is_some() && !record.is_visible(self.local.now(), EXPIRED_FOR_MS);
+        let has_expired = oldest_write(record).is_some() && !record.is_visible(self.local.now(), EXPIRED_FOR_MS);
         if !has_expired || !self.local.has_cache_rule(Mutation::KeepExpired) || self.local.view.load().is_evictable(ns) {
             return None;
         }
-        if record.as_object().is_some_and(|object| object.collection_kind().is_some()) && self.store.durable_usage() < PLENTIFUL_USAGE_MAX {
+        let is_collection = *kind != Kind::Value || record.as_object().is_some_and(|object| object.collection_kind().is_some());
+        if is_collection && self.store.durable_usage() < PLENTIFUL_USAGE_MAX {
             return None;
         }
-        Some(without_contents(record.clone())).filter(|remainder| 2 * remainder.bytes() < record.bytes())
+        let remainder = match kind {
+            Kind::Value => Some(without_contents(record.clone())),
+            _ => without_lives(record, self.watermarks.stable()),
+        };
+        remainder.filter(|remainder| 2 * remainder.bytes() < record.bytes())
     }
 }
 

@@ -10,7 +10,8 @@
 //! # Lives
 //! A *life* is one generation of a key, from its first write until it expires (E8). It is *open* until then. A typed key is a small map of
 //! lives, indexed by the version of their first write. A write goes into the newest life that is open at the writer's time, or else starts
-//! a new one. A life's deadline is the latest deadline of its writes.
+//! a new one. A life's deadline is the latest deadline of its writes. The store also [extends](crate::internal::extend_open_lives) the other
+//! open lives, so that they expire together.
 //!
 //! Lives are merged one by one, and readers see all open lives combined: the sum of their counters, or the union of their sets. So a write
 //! that extends a life is not lost at a replica that already saw the life expire, and expired data never counts again.
@@ -42,6 +43,7 @@ mod change;
 mod counter;
 mod delta;
 mod dots;
+pub(crate) mod expiry;
 mod lives;
 mod map;
 mod register;
@@ -310,6 +312,9 @@ impl Typed {
         if let Some(object) = &self.object {
             return object.expires_at();
         }
+        if self.lives.is_empty() {
+            return Some(self.floor.wall());
+        }
         self.lives.values().try_fold(WallMicros(0), |latest, life| life.expires_at.map(|at| at.max(latest)))
     }
 
@@ -319,7 +324,7 @@ impl Typed {
         if let Some(object) = &self.object {
             return !self.is_visible(now, skew_ms) && object.version().hlc <= stable;
         }
-        self.lives.values().all(|life| !life.is_open(now, skew_ms) && life.is_spent(skew_ms, stable))
+        self.floor <= stable && self.lives.values().all(|life| !life.is_open(now, skew_ms) && life.is_spent(skew_ms, stable))
     }
 
     /// Whether `node` has issued dots in this state. If so, the node must keep the state until it [is spent](Self::is_spent), because it

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use isochrone_ident::{NodeId, WallMicros, lock};
 use isochrone_replica::Sequence;
 use isochrone_store::FactKey;
+use isochrone_store::internal::ReplicaStore;
 
 use crate::cluster::identity;
 use crate::eventual::repair::AntiEntropy;
@@ -41,7 +42,9 @@ impl AntiEntropy {
         }
         let stats = self.store.stats();
         let average = stats.log_bytes.div_ceil(stats.log_entries.max(1)).max(1);
-        let too_large = bytes_to_trim(waiting.saturating_mul(average), self.local.options.hints.bytes_max).div_ceil(average);
+        // The log shares the budget of durable data, which an absent member must not use up (C7).
+        let bytes_max = self.local.options.hints.bytes_max.min(self.store.durable_bytes_max() / 2);
+        let too_large = bytes_to_trim(waiting.saturating_mul(average), bytes_max).div_ceil(average);
         let too_old = self.older_than(trimmed, head, self.local.options.hints.age_max);
         let through = Sequence(trimmed.0 + too_large.min(waiting)).max(too_old);
         (through > trimmed).then_some(through)

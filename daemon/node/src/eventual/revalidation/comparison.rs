@@ -224,3 +224,27 @@ impl Revalidation {
         wire::read(&self.local.mesh.ask(peer, call).await?)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use isochrone_ident::{Incarnation, Version, WallMicros};
+    use isochrone_replica::internal::stub;
+    use isochrone_replica::{Actor, Change, Stamp, Typed, TypedLimits};
+
+    use super::*;
+
+    fn set_begun_at(at: u64) -> Record {
+        let version = Version { hlc: Hlc(at), node: NodeId(1), incarnation: Incarnation(1) };
+        let stamp = Stamp { version, actor: Actor { node: NodeId(1), life: 1 }, now: WallMicros(0), skew_ms: 0, expires_at: None };
+        let change = Change::UpdateSet { add: vec!["member".into()], remove: Vec::new() };
+        Record::typed(version, Typed::change(None, Kind::Set, &change, &stamp, &TypedLimits::default()).expect("accepted").0)
+    }
+
+    #[test]
+    fn c2_a_key_that_the_peer_has_evicted_and_begun_again_since_it_listed_it_counts_as_lost() {
+        let name = (Namespace::new("cache").expect("a name"), Kind::Set, Key::from_slice(b"key").expect("a key"));
+        let listed = ListedKey { name, written_at: Hlc(5), has_contents: true };
+        let records = [set_begun_at(5), set_begun_at(6), stub(NodeId(1), Hlc(6))];
+        assert_eq!(records.map(|record| listed.is_included_in(&record)), [true, false, false]);
+    }
+}

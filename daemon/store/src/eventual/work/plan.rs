@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use isochrone_ident::{Kind, Version};
-use isochrone_replica::internal::ObjectChanges;
+use isochrone_replica::internal::{ObjectChanges, extend_open_lives};
 use isochrone_replica::{Applied, Causes, Change, ChangeRefused, Conflict, Delta, Record, Stamp, State, Typed, TypedLimits, Upkeep};
 
 use super::CommitWork;
@@ -30,27 +30,34 @@ enum EntryVerdict<'s> {
     Gap,
     Put {
         record: Cow<'s, Record>,
-        /// The delta for replicas, if the record alone is not enough.
-        delta: Option<Delta>,
+        replicated: Replicated,
     },
     /// The write conflicts with the stored record (E2, E3).
     Contradicts(Conflict),
 }
 
+/// What the replicas need of a write.
+enum Replicated {
+    State,
+    Delta(Delta),
+    /// The write has also extended lives that its delta does not name.
+    DeltaAndState(Delta),
+}
+
 impl<'s> EntryVerdict<'s> {
     /// Gives the new record the causal dependencies of the stored one, plus `more` (E9).
     fn caused_by(self, held: Option<&StoredRecord<'_>>, more: Option<&Arc<Causes>>) -> Self {
-        let Self::Put { record, delta } = self else { return self };
+        let Self::Put { record, replicated } = self else { return self };
         let held = held.and_then(|held| held.causes.clone());
-        Self::Put { record: Cow::Owned(record.into_owned().caused_by(held).also_caused_by(more.cloned())), delta }
+        Self::Put { record: Cow::Owned(record.into_owned().caused_by(held).also_caused_by(more.cloned())), replicated }
     }
 
     const fn put(record: Record) -> Self {
-        Self::Put { record: Cow::Owned(record), delta: None }
+        Self::Put { record: Cow::Owned(record), replicated: Replicated::State }
     }
 
     const fn put_unchanged(record: &'s Record) -> Self {
-        Self::Put { record: Cow::Borrowed(record), delta: None }
+        Self::Put { record: Cow::Borrowed(record), replicated: Replicated::State }
     }
 }
 
@@ -111,10 +118,13 @@ impl CommitWork<'_> {
                 tracing::error!(ns = %placed.ns, kind = %placed.kind, key = %placed.key, %conflict, "rejected a conflicting write");
                 Ok(kept)
             }
-            EntryVerdict::Put { record, delta } => {
+            EntryVerdict::Put { record, replicated } => {
                 self.report_if_corrupt(held.as_ref(), placed);
                 self.put(placed, &record, held.as_ref());
-                let delta = delta.as_ref().map(encode);
+                let delta = match &replicated {
+                    Replicated::State => None,
+                    Replicated::Delta(delta) | Replicated::DeltaAndState(delta) => Some(encode(delta)),
+                };
                 let operation = StoredOperation {
                     slot: placed.slot,
                     ns: placed.ns.as_str(),
@@ -124,7 +134,10 @@ impl CommitWork<'_> {
                     delta: delta.as_deref(),
                     request: set.answers.first().map(|kept| kept.key.as_bytes()),
                 };
-                let logged = set.log.then(|| self.append(&operation));
+                let mut logged = set.log.then(|| self.append(&operation));
+                if set.log && matches!(replicated, Replicated::DeltaAndState(_)) {
+                    logged = Some(self.append(&StoredOperation { delta: None, request: None, ..operation }));
+                }
                 let after = record.version;
                 let state = matches!(placed.write, Write::Change { .. }).then(|| record.into_owned());
                 Ok(Outcome { after, taken: true, logged, state, ..kept })
@@ -218,9 +231,14 @@ fn change(
     held: &HeldState,
 ) -> Result<EntryVerdict<'static>, ChangeRefused> {
     let state = held.as_ref().map(|(_, state)| state.as_ref());
-    let (next, delta) = Typed::change(state, kind, change, &stamp, limits)?;
+    let (mut next, delta) = Typed::change(state, kind, change, &stamp, limits)?;
+    let replicated = match (kind, extend_open_lives(&mut next, &stamp)) {
+        (Kind::Counter, _) => Replicated::State,
+        (_, false) => Replicated::Delta(delta),
+        (_, true) => Replicated::DeltaAndState(delta),
+    };
     let version = held.as_ref().map_or(stamp.version, |(held, _)| stamp.version.max(*held));
-    Ok(EntryVerdict::Put { record: Cow::Owned(Record::typed(version, next)), delta: (kind != Kind::Counter).then_some(delta) })
+    Ok(EntryVerdict::Put { record: Cow::Owned(Record::typed(version, next)), replicated })
 }
 
 fn prune(upkeep: Upkeep, held: HeldState) -> EntryVerdict<'static> {
