@@ -24,6 +24,7 @@ use crate::cluster::home_state::HomeState;
 use crate::cluster::identity::StoredIdentity;
 use crate::cluster::local::LocalNode;
 use crate::cluster::sessions::SessionTokens;
+use crate::cluster::slot_locks::SlotLocks;
 use crate::cluster::stamp::WriteStamps;
 use crate::cluster::traffic::RegionTraffic;
 use crate::cluster::view::{ClusterView, parse_file};
@@ -125,7 +126,8 @@ pub(crate) fn assemble(
         head: watch::Sender::new(head), acknowledged: watch::Sender::new(()), refusals_of_peers: Mutex::new(BTreeMap::new()),
         idle: IdleStreams::default());
     let watermark_exchange = part!(WatermarkExchange uses local, watermarks, operations; owns reports: Mutex::default());
-    let states = part!(StateExchange uses local, watermarks, store; owns admission: tokio::sync::RwLock::new(()));
+    let states = part!(StateExchange uses local, watermarks, store; owns admission: tokio::sync::RwLock::new(()),
+        edits: SlotLocks::default());
     let reads = part!(ReadPath uses local, watermarks, sessions, operations, states, store; owns copies);
     let writes = part!(WritePath uses local, watermarks, sessions, operations, states, reads, store; owns
         retries: RetriedWrites::new(local.options.recent_writes_bytes), actors);
@@ -145,7 +147,8 @@ pub(crate) fn assemble(
     let backup = part!(BackupService uses local, watermarks, operations, writes, strong_path, store; owns
         backups: BackupState::default());
     let redis = part!(RedisPath uses local, watermarks, operations, reads, writes, strong_path, revalidation, formats, store;
-        owns state: RedisState::new(local.environment.seed ^ stored.incarnation.0.rotate_left(40), &store, Arc::clone(&state.placement)));
+        owns state: RedisState::new(local.environment.seed ^ stored.incarnation.0.rotate_left(40), &store, Arc::clone(&state.placement),
+            states.edits.clone()));
     let activation = part!(FileActivation uses local; owns origins, active: watch::Sender::new(None));
     let membership = part!(ClusterMembership uses local, watermarks, operations, strong_path, watching, activation, eraser, store; owns
         formats, departure, rollbacks);

@@ -311,10 +311,14 @@ pub enum Mutation {
     NoDisowning,
     /// C2: a cache compares nothing after a lapse or a crash.
     NoRevalidation,
+    /// C2: an outdated key is evicted while a command that has read it is still running.
+    EvictDuringEdit,
     /// C3: a daemon is a home whenever it is reachable.
     NoHandOver,
     /// C3: a slot's new home serves as soon as the placement says so.
     MoveWithoutHandOver,
+    /// C3: a home that has granted locks declines the commit once a new placement has moved the keys.
+    CommitInLatestView,
     /// C4: an edit does not record the deadline that it saw.
     ForgetDeadline,
     /// C5: `DEL` of a set removes members that its region has not received.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use http::Method;
 use isochrone_edge::{DepartureOrder, LifecycleOperator, Operator};
 use isochrone_node::{Mutation, NodeOptions};
@@ -53,6 +54,53 @@ fn c2_a_region_that_was_away_for_longer_than_the_log_lasts_serves_no_old_value()
     assert_eq!([None, Some(Mutation::NoRevalidation)].map(served), [0, 2]);
 }
 
+/// Daemon 3 runs scripts on hashes of its neighbour 0 without a pause, while that one learns that the hashes are outdated.
+#[test]
+fn c2_a_script_that_has_read_an_outdated_key_does_not_bring_it_back() {
+    const TOUCH: &str = "for _,key in ipairs(KEYS) do if redis.call('exists',key)==1 then redis.call('hincrby',key,'count',1) end end";
+    let old_values = |mutation| {
+        let tune: fn(&mut NodeOptions) = |options| options.hints.age_max = Duration::from_secs(3);
+        let plan = Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, tune: Some(tune), ..scripted(mutation) };
+        play(&plan, async |s| {
+            lock(&s.shared.budgets).extend([1, 2, 4, 5].map(|daemon| (daemon, (64 << 10, 1 << 20))));
+            s.settle_with_slots().await;
+            let keys = Vec::from_iter((0..16).map(|key| format!("hash{key}")));
+            let write = async |value| {
+                for key in &keys {
+                    send(&s, 1, CACHE, &format!("HSET {key} field {value}")).await;
+                }
+            };
+            let cut = |is_cut| {
+                for (one, other) in [0, 3].into_iter().flat_map(|one| [1, 2, 4, 5].map(|other| (one, other))) {
+                    lock(&s.shared.net).cut(one, other, is_cut);
+                    lock(&s.shared.net).cut(other, one, is_cut);
+                }
+            };
+            write("old").await;
+            pause(1_000).await;
+            cut(true);
+            pause(15_000).await;
+            write("new").await;
+            pause(2_500).await;
+            fill(&s, 1, CACHE, 0..40, "").await;
+            pause(8_000).await;
+            s.set_delay([0, 3], Duration::from_millis(100));
+            cut(false);
+            for _ in 0..25 {
+                send(&s, 3, CACHE, &format!("EVAL \"{TOUCH}\" {} {}", keys.len(), keys.join(" "))).await;
+            }
+            pause(3_000).await;
+            let mut count = 0;
+            for key in &keys {
+                count += usize::from(send(&s, 0, CACHE, &format!("HGET {key} field")).await == "old");
+            }
+            count
+        })
+    };
+    assert_eq!(old_values(None), 0);
+    assert!(old_values(Some(Mutation::EvictDuringEdit)) > 0);
+}
+
 #[test]
 fn c3_a_planted_bug_makes_a_restart_visible() {
     assert_caught(&[(Mutation::NoHandOver, 15)], Wrong::VisibleRestart);
@@ -87,6 +135,34 @@ fn c3_a_region_reads_no_older_value_when_a_home_moves() {
         })
     };
     assert_eq!([None, Some(Mutation::MoveWithoutHandOver)].map(goes_back), [false, true]);
+}
+
+/// Daemon 3 holds locks at its neighbour 0 for most of the time, also when that one learns of the new placement.
+#[test]
+fn c3_a_transaction_that_holds_locks_commits_although_its_home_moves() {
+    let errors = |mutation| {
+        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
+            s.settle_with_slots().await;
+            s.set_delay([0, 3], Duration::from_millis(50));
+            let leaving = s.shared.shape.nodes[0].node;
+            s.at(0, async move |node, _| node.departure(leaving, DepartureOrder::Begin).await).await.expect("it begins");
+            let epoch = async || s.at(3, async |node, _| node.status().placement.epoch_eventual).await;
+            let first_epoch = epoch().await;
+            let client = async |client: u64| {
+                pause(client * 25).await;
+                let mut errors = 0;
+                while epoch().await == first_epoch {
+                    let commands = Vec::from_iter((0..6).map(|key| format!("INCR count{client}.{key}")));
+                    let reply = s.at(3, async move |node, _| Connection::open(&node).transaction(DATA, &commands).await).await;
+                    errors += format!("{reply:?}").matches("Error").count();
+                }
+                errors
+            };
+            join_all((0..8).map(client)).await.into_iter().sum::<usize>()
+        })
+    };
+    assert_eq!(errors(None), 0);
+    assert!(errors(Some(Mutation::CommitInLatestView)) > 0);
 }
 
 #[test]

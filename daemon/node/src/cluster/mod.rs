@@ -12,6 +12,7 @@ pub(crate) mod local;
 pub(crate) mod peers;
 pub(crate) mod pieces;
 pub(crate) mod sessions;
+pub(crate) mod slot_locks;
 pub(crate) mod stamp;
 pub(crate) mod traffic;
 pub(crate) mod view;

@@ -1,5 +1,7 @@
 //! What this daemon's cache has lost, and what it must therefore drop or must not store (C1, C2).
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry::{Occupied, Vacant};
 use std::time::Duration;
 
 use isochrone_gossip::Call;
@@ -21,6 +23,7 @@ use crate::wire::error::ExchangeError;
 /// An eviction fails if the key is written at the same moment.
 const EVICTION_ATTEMPTS: usize = 16;
 const LOSS_TIMEOUT: Duration = Duration::from_secs(1);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time up to which a peer cannot vouch for a key's contents. It has lost writes up to `loss` in the key's slot, and its own contents
 /// of the key, if any, begin at `confirmed_from`.
@@ -117,7 +120,33 @@ impl StateExchange {
     }
 
     /// Evicts each key that has contents from up to its time. Returns how many had.
+    ///
+    /// A Redis command and a peer's write both read a value and store it whole. They are locked out, or they would bring it back (C2).
     pub(super) async fn evict(&self, keys: &[(RecordName, Hlc)]) -> Result<usize, ExchangeError> {
+        let slot_of = |((ns, _, key), _): &(RecordName, Hlc)| ClusterView::slot(ns, key.as_bytes());
+        let needs_locks = !self.local.options.has_planted_bug(Mutation::EvictDuringEdit);
+        let mut waiting = Vec::from_iter(keys);
+        let mut guards = BTreeMap::new();
+        let mut count = 0;
+        loop {
+            let mut try_lock = |slot| match guards.entry(slot) {
+                Occupied(_) => true,
+                Vacant(entry) => self.edits.try_lock(slot).map(|guard| entry.insert(guard)).is_some(),
+            };
+            let (locked, contended): (Vec<_>, Vec<_>) =
+                waiting.into_iter().partition(|entry @ ((_, kind, _), _)| *kind != Kind::Value || !needs_locks || try_lock(slot_of(entry)));
+            let exclusive = if guards.is_empty() { None } else { Some(self.admission.write().await) };
+            count += self.evict_locked(&locked).await?;
+            drop(exclusive);
+            guards.clear();
+            let Some(slot) = contended.first().map(|entry| slot_of(entry)) else { return Ok(count) };
+            let guard = self.edits.lock(slot, Instant::now() + LOCK_TIMEOUT).await;
+            guards.insert(slot, guard.map_err(|_| ExchangeError::Unavailable("a key stayed locked while it was evicted"))?);
+            waiting = contended;
+        }
+    }
+
+    async fn evict_locked(&self, keys: &[&(RecordName, Hlc)]) -> Result<usize, ExchangeError> {
         let outdated = |((ns, kind, key), through): &(RecordName, Hlc)| {
             let slot = ClusterView::slot(ns, key.as_bytes());
             self.store.record_loss(slot, *through);
@@ -127,7 +156,7 @@ impl StateExchange {
         };
         let mut count = 0;
         for _ in 0..EVICTION_ATTEMPTS {
-            let records: Vec<RecordToDrop> = keys.iter().filter_map(outdated).collect();
+            let records: Vec<RecordToDrop> = keys.iter().copied().filter_map(outdated).collect();
             count = count.max(records.len());
             if records.is_empty() || records.len() as u64 == self.store.forget(records).await? {
                 return Ok(count);

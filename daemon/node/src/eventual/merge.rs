@@ -20,6 +20,7 @@ use tokio::sync::RwLock;
 
 use crate::cluster::identity::HLC_HIGH;
 use crate::cluster::local::LocalNode;
+use crate::cluster::slot_locks::SlotLocks;
 use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::options::Mutation;
@@ -38,6 +39,8 @@ pub(crate) struct StateExchange {
     /// Shared by commits of peers' writes, from their check against the losses until they are stored. Revalidation waits for them after it
     /// has recorded a loss, or it would miss a key that must go (C2).
     pub(crate) admission: RwLock<()>,
+    /// Held by Redis commands from reading a key until its new record is readable.
+    pub(crate) edits: SlotLocks,
 }
 
 impl StateExchange {

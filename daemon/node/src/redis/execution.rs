@@ -14,8 +14,9 @@ use super::forwarding::UnderLocks;
 use super::home_locks::HomeLocks;
 use super::interpreters::{interpreter_for, run_long};
 use super::keyspace::{BatchKeys, KeyPlace, KeyRouter, Missing};
-use super::local::{LoadedKey, SlotGuard};
+use super::local::LoadedKey;
 use super::{BATCH_TIMEOUT, RedisPath, records, spec_of};
+use crate::cluster::slot_locks::SlotGuard;
 use crate::cluster::view::ClusterView;
 use crate::options::Mutation;
 
@@ -139,7 +140,8 @@ impl RedisPath {
         deadline: Instant,
     ) -> Result<Executed, Refusal> {
         let locked = self.state.granted.take(holder, locks).ok_or_else(|| partly_applied("its locks have timed out"))?;
-        let view = self.local.view.load_full();
+        let is_planted = self.local.options.has_planted_bug(Mutation::CommitInLatestView);
+        let view = if is_planted { self.local.view.load_full() } else { Arc::clone(&locked.view) };
         let batches = [batch];
         let mut execution = Execution::new(self, &view, &batches, BatchShape::of(&batch.commands, &[]), Role::Home, deadline);
         execution.fixed_now_ms = Some(now_ms);

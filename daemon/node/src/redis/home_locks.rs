@@ -13,9 +13,10 @@ use isochrone_replica::Record;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use super::local::{LoadedKey, SlotGuard};
+use super::local::LoadedKey;
 use super::messages::{LockOutcome, LockRequest, RedisRequest};
 use super::{BATCH_TIMEOUT, RedisPath};
+use crate::cluster::slot_locks::SlotGuard;
 use crate::cluster::view::ClusterView;
 
 const KEYS_PER_REQUEST: usize = 512;
@@ -28,8 +29,16 @@ pub(super) struct LockedKeys {
     pub(super) guards: BTreeMap<Slot, SlotGuard>,
     /// The records that the batch has read. Its changes apply to them even if they are evicted meanwhile (C1).
     pub(super) records: BTreeMap<Key, Record>,
+    /// The view in which this daemon is their home. A new home waits for the batch, so its part commits here in any case (C3).
+    pub(super) view: Arc<ClusterView>,
     pinned_bytes: usize,
     until: Instant,
+}
+
+impl LockedKeys {
+    const fn new(view: Arc<ClusterView>, until: Instant) -> Self {
+        Self { guards: BTreeMap::new(), records: BTreeMap::new(), view, pinned_bytes: 0, until }
+    }
 }
 
 /// The locks that a home has granted, by the daemon that holds them and its number for them.
@@ -117,9 +126,10 @@ impl RedisPath {
     /// Serves a [`LockRequest`]. Unless it succeeds, the holder has no locks here afterwards.
     pub(super) async fn grant_locks(&self, holder: NodeId, request: LockRequest, deadline: Instant) -> LockOutcome {
         let view = self.local.view.load_full();
-        let earlier = self.state.granted.take(holder, request.locks);
-        let mut locked =
-            earlier.unwrap_or(LockedKeys { guards: BTreeMap::new(), records: BTreeMap::new(), pinned_bytes: 0, until: deadline });
+        let mut locked = self.state.granted.take(holder, request.locks).unwrap_or_else(|| LockedKeys::new(Arc::clone(&view), deadline));
+        if !Arc::ptr_eq(&locked.view.placement, &view.placement) {
+            return LockOutcome::Busy;
+        }
         locked.until = deadline.min(Instant::now() + BATCH_TIMEOUT);
         let Some(spec) = view.namespace(&request.ns) else { return LockOutcome::Busy };
         let wait_until = if request.may_wait { deadline } else { Instant::now() };

@@ -10,8 +10,9 @@ use isochrone_redis::{Entry, Keyspace, NotLoaded, ScanPage, ValueType};
 use isochrone_replica::Record;
 
 use super::listing::{Listing, ListingRequest};
-use super::local::{LoadedKey, SlotGuard};
+use super::local::LoadedKey;
 use super::{RedisPath, spec_of};
+use crate::cluster::slot_locks::SlotGuard;
 use crate::cluster::view::ClusterView;
 
 /// The most that one batch holds in memory. The keys that it names can be much larger than that on disk.

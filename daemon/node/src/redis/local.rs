@@ -4,46 +4,22 @@ use std::sync::Arc;
 
 use isochrone_command::{KeyVersion, Level, RedisDatabase, Refusal};
 use isochrone_config::{Mode, NamespaceSpec, Retention};
-use isochrone_ident::{Hlc, Key, Kind, Namespace, SLOTS, Slot, Version, WallMicros};
+use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros};
 use isochrone_redis::{Batch, Command, Effect, Entry, Keyspace, NotLoaded, Reply, ScanPage};
 use isochrone_replica::internal::{Received, delete, disown, disownable_through, edit};
 use isochrone_replica::{EditStamp, Record, RedisObject};
 use isochrone_store::internal::ReplicaStore;
 use isochrone_store::{CachedWrite, Durability, Placed, Write, WriteSet};
-use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
 
 use super::interpreters::interpreter_for;
 use super::{RedisPath, records};
 use crate::cluster::identity::HLC_HIGH;
+use crate::cluster::slot_locks::SlotGuard;
 use crate::cluster::view::ClusterView;
 use crate::eventual::write::refusal_of;
 use crate::options::Mutation;
 use crate::wire;
-
-pub(super) type SlotGuard = OwnedMutexGuard<()>;
-
-/// A lock for each slot. Take several only in ascending order, or without waiting.
-pub(super) struct SlotLocks(Box<[Arc<Mutex<()>>]>);
-
-impl Default for SlotLocks {
-    fn default() -> Self {
-        Self((0..SLOTS).map(|_| Arc::default()).collect())
-    }
-}
-
-impl SlotLocks {
-    pub(super) fn try_lock(&self, slot: Slot) -> Option<SlotGuard> {
-        Arc::clone(&self.0[slot.index()]).try_lock_owned().ok()
-    }
-
-    pub(super) async fn lock(&self, slot: Slot, deadline: Instant) -> Result<SlotGuard, Refusal> {
-        if let Some(guard) = self.try_lock(slot) {
-            return Ok(guard);
-        }
-        tokio::time::timeout_at(deadline, Arc::clone(&self.0[slot.index()]).lock_owned()).await.map_err(|_| Refusal::DeadlineBefore)
-    }
-}
 
 /// A key as a batch sees it.
 pub(super) struct LoadedKey<'a> {
@@ -130,7 +106,7 @@ impl RedisPath {
         if spec.mode == Mode::Strong || needs_sync {
             return None;
         }
-        let _guard = self.state.locks.0[loaded.slot.index()].try_lock().ok()?;
+        let _guard = self.state.locks.of(loaded.slot).try_lock().ok()?;
         if !self.is_serving(&view, spec, loaded.slot) || self.home_of(&view, spec, loaded.slot) != Some(self.local.id()) {
             return None;
         }
@@ -157,7 +133,7 @@ impl RedisPath {
     /// Loads the keys and their locks into the processor's cache.
     pub(crate) fn prefetch(&self, ns: &Namespace, keys: &[&[u8]]) {
         let keys: Vec<_> = keys.iter().map(|key| (ClusterView::slot(ns, key), *key)).collect();
-        std::hint::black_box(keys.iter().map(|(slot, _)| Arc::strong_count(&self.state.locks.0[slot.index()])).sum::<usize>());
+        std::hint::black_box(keys.iter().map(|(slot, _)| Arc::strong_count(self.state.locks.of(*slot))).sum::<usize>());
         self.store.prefetch(ns, &keys);
     }
 

@@ -59,11 +59,11 @@ use self::hand_over::AwayHomes;
 use self::home_locks::GrantedLocks;
 use self::homes::RecentWrites;
 use self::listing::ScanCursors;
-use self::local::SlotLocks;
 use self::messages::RedisRequest;
 use self::publish::PeerQueues;
 use self::views::CollectionViews;
 use crate::cluster::local::LocalNode;
+use crate::cluster::slot_locks::SlotLocks;
 use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::log::OperationLog;
@@ -124,11 +124,11 @@ pub(crate) struct RedisState {
 }
 
 impl RedisState {
-    pub(crate) fn new(seed: u64, store: &Store, placement: Arc<Placement>) -> Self {
+    pub(crate) fn new(seed: u64, store: &Store, placement: Arc<Placement>, locks: SlotLocks) -> Self {
         Self {
             channels: Channels::default(),
             scripts: Arc::new(ScriptCache::new(SCRIPT_CACHE_BYTES)),
-            locks: SlotLocks::default(),
+            locks,
             strong_locks: SlotLocks::default(),
             granted: GrantedLocks::default(),
             away: AwayHomes::default(),

@@ -360,6 +360,7 @@ fn with_many_threads_no_read_is_older_than_what_was_acknowledged_before_it() {
 }
 
 /// Each edit starts from the store's record or from nothing, as an edit in another region does. Some are old, and some are repeated.
+/// Now and then the key is dropped.
 #[test]
 fn r1_the_edits_of_a_redis_object_are_merged_whether_it_is_dirty_or_on_disk() {
     for seed in 0..20 {
@@ -390,6 +391,11 @@ fn r1_the_edits_of_a_redis_object_are_merged_whether_it_is_dirty_or_on_disk() {
                 let merged = case.model.remove(&text).map_or(Ok(record.clone()), |held| held.merge(record)).expect("merges");
                 case.model.insert(text.clone(), merged);
                 assert_eq!(read(&store, "cache", &text).as_ref(), case.model.get(&text), "seed {seed}");
+                if case.random.random_ratio(1, 15) {
+                    let version = case.model.remove(&text).expect("it was written").version;
+                    assert_eq!(store.forget(vec![(slot, ns.clone(), Kind::Value, key.clone(), version)]).await, Ok(1), "seed {seed}");
+                    assert_eq!(read(&store, "cache", &text), None, "seed {seed}");
+                }
                 sleep(Duration::from_micros([0, 0, 0, 500, 3000, 4_000_000][case.random.random_range(0..6)])).await;
                 case.model.iter().for_each(|(text, record)| assert_eq!(read(&store, "cache", text).as_ref(), Some(record), "seed {seed}"));
             }

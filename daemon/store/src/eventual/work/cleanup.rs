@@ -3,7 +3,7 @@
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use isochrone_ident::{Key, Kind, Namespace, Slot, Version, WallMicros};
-use isochrone_replica::{Record, Sequence};
+use isochrone_replica::{Record, Sequence, is_object_version, supersedes};
 
 use super::rows::HeldRecord;
 use super::{CLEANUP_ROWS_MAX, CommitWork};
@@ -17,10 +17,18 @@ impl CommitWork<'_> {
     /// Removes a record if it still has exactly this version (E7). Returns whether it did.
     pub(crate) fn forget(&mut self, slot: Slot, ns: &Namespace, kind: Kind, key: &Key, version: Version) -> Result<bool, redb::Error> {
         record_row(slot, ns, kind, key.as_bytes(), &mut self.row);
-        // The tables may have an older tombstone underneath a dirty value.
-        let is_in_memory = self.is_in_memory(slot, ns, kind, key, version);
-        let should_remove =
-            |held: &HeldRecord| held.version() == Some(version) || is_in_memory && held.version().is_none_or(|held| held < version);
+        // Readers see the merge of a dirty object and the stored one, so both must go or neither.
+        let name = BorrowedName::new(ns, kind, key.as_bytes());
+        self.merge_into_dirty(slot, name)?;
+        let dirty = self.write_back.version_of(slot, name);
+        if dirty.is_some_and(|dirty| is_object_version(dirty) && !supersedes(version, dirty)) {
+            return Ok(false);
+        }
+        // The tables may have an older tombstone underneath a dirty value. The cache drops the value once the key is marked as removed.
+        let is_in_memory = dirty == Some(version);
+        let should_remove = |held: &HeldRecord| {
+            held.version() == Some(version) || is_in_memory && held.version().is_none_or(|held| !supersedes(held, version))
+        };
         match self.held()?.filter(should_remove) {
             Some(held) => self.remove(slot, ns, &held),
             None if is_in_memory => {}

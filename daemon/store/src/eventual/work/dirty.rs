@@ -1,6 +1,6 @@
 //! A commit's work on dirty values (see [`crate::eventual::write_back`]).
 
-use isochrone_ident::{Key, Kind, Namespace, Slot, Version};
+use isochrone_ident::{Kind, Slot, Version};
 use isochrone_replica::{Record, Sequence, supersedes};
 
 use super::CommitWork;
@@ -82,11 +82,6 @@ impl CommitWork<'_> {
         let Write::Merge(record) = &placed.write else { return false };
         let held = || self.write_back.version_of(placed.slot, BorrowedName::new(&placed.ns, placed.kind, placed.key.as_bytes()));
         placed.evictable && placed.kind == Kind::Value && held().is_some_and(|held| supersedes(held, record.version))
-    }
-
-    /// Whether the write-back cache has exactly this version. The cache drops it once the key is marked as removed.
-    pub(super) fn is_in_memory(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &Key, version: Version) -> bool {
-        self.write_back.version_of(slot, BorrowedName::new(ns, kind, key.as_bytes())) == Some(version)
     }
 
     /// Marks all of a slot's dirty values as removed, and returns their number.
