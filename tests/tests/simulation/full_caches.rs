@@ -313,6 +313,32 @@ fn c1_a_daemon_that_is_no_replica_does_not_serve_its_own_write_once_the_replica_
     assert!(old_values(Some(Mutation::ServeLostWrites)) > 0);
 }
 
+/// Daemon 0 is the replica of half of the sets, and evicts each a few milliseconds after its neighbour 3 has begun it.
+#[test]
+fn c2_a_removal_at_a_daemon_that_is_no_replica_takes_effect_although_the_replica_has_just_evicted_the_set() {
+    let survivors = |mutation| {
+        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
+            lock(&s.shared.budgets).insert(0, (64 << 10, 1 << 20));
+            s.settle_with_slots().await;
+            let filling = format!(r#"{{"set": {{"field": "{}"}}}}"#, "x".repeat(10_000));
+            let mut count = 0;
+            for set in 0..8 {
+                let path = format!("/v1/sets/cache/{set}");
+                http(&s, 3, &path, r#"{"add": ["own"]}"#).await;
+                http(&s, 0, &path, r#"{"add": ["gone"]}"#).await;
+                join_all((0..12).map(async |map| http(&s, 0, &format!("/v1/maps/cache/{set}.{map}"), &filling).await)).await;
+                pause(50).await;
+                http(&s, 3, &path, r#"{"remove": ["gone"]}"#).await;
+                pause(1_000).await;
+                count += usize::from(http(&s, 1, &path, "").await.contains("gone"));
+            }
+            count
+        })
+    };
+    assert_eq!(survivors(None), 0);
+    assert!(survivors(Some(Mutation::ServeLostWrites)) > 0);
+}
+
 #[test]
 fn c1_a_daemon_that_is_no_replica_stores_the_whole_map_that_it_changes() {
     let partial_maps = |mutation| {

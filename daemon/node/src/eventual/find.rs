@@ -108,10 +108,11 @@ impl ReadPath {
         }
     }
 
-    /// Whether a cache's replica lacks the oldest contents of this daemon's own record, although they have had time to arrive.
+    /// Whether a cache's replica lacks the oldest contents of this daemon's own record. A value gets time to arrive. Other kinds do not,
+    /// because a removal that acts on the own record would miss what the replica has lost (C2).
     fn may_be_lost(&self, wanted: &KeyLookup<'_>, own: Option<&Record>, response: &ReadResponse) -> bool {
         let is_overdue = |oldest: Hlc| oldest.wall().plus_millis(DELIVERY_MS) < self.local.now();
-        self.oldest_missing(wanted, own, response).is_some_and(is_overdue)
+        self.oldest_missing(wanted, own, response).is_some_and(|oldest| wanted.kind != Kind::Value || is_overdue(oldest))
     }
 
     /// In a cache, the time of the oldest contents that `own` would add to a replica's state, if they are older than that state.
