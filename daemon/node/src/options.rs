@@ -319,12 +319,18 @@ pub enum Mutation {
     MoveWithoutHandOver,
     /// C3: a home that has granted locks declines the commit once a new placement has moved the keys.
     CommitInLatestView,
+    /// C3: a batch that has queued for locks at a stand-in commits there although the home has returned.
+    CommitAtStandIn,
     /// C4: an edit does not record the deadline that it saw.
     ForgetDeadline,
     /// C5: `DEL` of a set removes members that its region has not received.
     DeleteUnseen,
+    /// C5: an object's changes overtake earlier ones that wait for a pull.
+    UnorderedChanges,
     /// C6: a batch does not lock its keys at other homes.
     NoHomeLocks,
+    /// C6: each daemon of a region without a replica uses the replica that is nearest to itself.
+    NearestStandIn,
     /// C7: an expired value stays whole until it is settled.
     KeepExpired,
     /// C7: a full replica rejects whole batches.

@@ -204,13 +204,16 @@ fn to_drop(context: &StoreUpkeep, slot: Slot, entries: &[Entry], now: WallMicros
     entries.iter().filter(should_drop).map(forget).collect()
 }
 
-/// Frees the contents of the expired keys that must stay because a member is away (C7).
+/// Frees the contents of the expired and flushed keys that must stay because a member is away (C7).
 async fn shrink_expired(context: &StoreUpkeep, slot: Slot, entries: &[Entry]) -> Result<(), ExchangeError> {
     let shrunk = |entry: &Entry| {
         let record = context.writes.states.remainder_of(entry)?;
         Some((Placed::merging(slot, Entry { record, ..entry.clone() }, false), entry.record.clone()))
     };
-    let must_stay = |entry: &&Entry| entry.kind != Kind::Value || entry.record.version.hlc > context.watermarks.settled();
+    let must_stay = |entry: &&Entry| {
+        let flushed_at = context.local.flushes.of(&entry.ns).map_or(Hlc::ZERO, |flush| flush.hlc);
+        entry.kind != Kind::Value || entry.record.version.hlc.max(flushed_at) > context.watermarks.settled()
+    };
     let records: Vec<_> = entries.iter().filter(must_stay).filter_map(shrunk).collect();
     if !records.is_empty() {
         context.store.replace(records).await?;

@@ -83,3 +83,9 @@ impl ReplicaStore for Store {
 pub fn frees(placed: &Placed) -> bool {
     placed.write.frees()
 }
+
+/// Whether a write ends with an `EXPIRE`. A full store accepts it for a key that it has, unless that grows (C7).
+#[must_use]
+pub fn sets_deadline(placed: &Placed) -> bool {
+    placed.write.sets_deadline()
+}

@@ -1,13 +1,14 @@
 //! The C rules: their planted bugs, and the cases that the generated workload does not reach.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, join3};
 use http::Method;
 use isochrone_edge::{DepartureOrder, LifecycleOperator, Operator};
 use isochrone_node::{Mutation, NodeOptions};
 use tests::cache::{Wrong, simulated};
-use tests::redis::{CACHE, CLUSTER_FILE, Connection, DATA};
+use tests::redis::{CACHE, CLUSTER_FILE, Connection, DATA, PAIR, Reply};
 use tests::run::Plan;
 use tests::scenario::{Scenario, pause, play};
 use tests::shape::Shape;
@@ -165,11 +166,98 @@ fn c3_a_transaction_that_holds_locks_commits_although_its_home_moves() {
     assert!(errors(Some(Mutation::CommitInLatestView)) > 0);
 }
 
+/// While daemon 0 is down, each transaction of its neighbour 3 holds its locks for a round trip to another region. So they queue for longer
+/// than daemon 0 waits for them when it returns.
+#[test]
+fn c3_transactions_that_queue_at_a_stand_in_do_not_commit_beside_the_home_that_has_returned() {
+    let duplicates = |mutation| {
+        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
+            s.settle_with_slots().await;
+            s.stop(0).await;
+            let transaction = async |_| {
+                let commands = Vec::from_iter((0..6).map(|key| format!("INCR count{key}")));
+                let reply = s.at(3, async move |node, _| Connection::open(&node).transaction(DATA, &commands).await).await;
+                let Reply::Array(counts) = reply else { return Vec::new() };
+                Vec::from_iter(counts.iter().map(Reply::to_string).enumerate())
+            };
+            let counter = async |key| {
+                pause(2_000).await;
+                let mut counts = Vec::new();
+                for _ in 0..100 {
+                    counts.push((key, send(&s, 3, DATA, &format!("INCR count{key}")).await));
+                    pause(30).await;
+                }
+                counts
+            };
+            let (queued, (), later) = join3(join_all((0..50).map(transaction)), s.restart(0, true), join_all((0..6).map(counter))).await;
+            let counts = Vec::from_iter([queued, later].concat().concat().into_iter().filter(|(_, count)| count.parse::<u64>().is_ok()));
+            counts.len() - BTreeSet::from_iter(&counts).len()
+        })
+    };
+    assert_eq!(duplicates(None), 0);
+    assert!(duplicates(Some(Mutation::CommitAtStandIn)) > 0);
+}
+
 #[test]
 fn c4_to_c6_planted_bugs_are_noticed_by_applications() {
     assert_caught(&[(Mutation::ForgetDeadline, 1)], Wrong::EndlessLimiter);
     assert_caught(&[(Mutation::DeleteUnseen, 1)], Wrong::EscapedEntry);
     assert_caught(&[(Mutation::NoHomeLocks, 4)], Wrong::TooManyHolders);
+}
+
+/// Daemon 1 adds `late` while the set's oldest member has not reached daemon 2, which must therefore pull the set. The next change builds
+/// on a member that daemon 2 has. That one deletes the set before the pull returns.
+#[test]
+fn c5_a_member_survives_a_delete_although_a_later_change_has_arrived_before_it() {
+    let members = |mutation| {
+        play(&Plan { cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
+            s.settle(3).await;
+            for (between, one_way_ms) in [([0, 1], 100), ([1, 2], 200), ([0, 2], 700)] {
+                s.set_delay(between, Duration::from_millis(one_way_ms));
+            }
+            pause(5_000).await;
+            let mut members = Vec::new();
+            for database in [CACHE, DATA] {
+                send(&s, 0, database, "SADD tag oldest").await;
+                pause(60).await;
+                send(&s, 1, database, &format!("SADD tag {}", Vec::from_iter((0..20).map(|member| member.to_string())).join(" "))).await;
+                for command in ["SADD tag late", "SREM tag oldest"] {
+                    pause(80).await;
+                    send(&s, 1, database, command).await;
+                }
+                pause(300).await;
+                assert!(!send(&s, 2, database, "SMEMBERS tag").await.contains("late"));
+                send(&s, 2, database, "DEL tag").await;
+                pause(3_000).await;
+                members.push(send(&s, 1, database, "SMEMBERS tag").await);
+            }
+            members
+        })
+    };
+    assert_eq!(members(None), ["[late]"; 2]);
+    assert_eq!(members(Some(Mutation::UnorderedChanges)), ["[]"; 2]);
+}
+
+/// Some keys have no replica in the region of daemons 2 and 5, which disagree about the nearest other region.
+#[test]
+fn c6_the_daemons_of_a_region_without_a_replica_use_the_same_home() {
+    let duplicates = |mutation| {
+        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
+            for replica in [1, 4] {
+                s.set_delay([5, replica], Duration::from_millis(70));
+            }
+            s.settle_with_slots().await;
+            let mut count = 0;
+            for key in 0..30 {
+                let command = format!("INCR count{key}");
+                let replies = join_all([2, 5].map(|daemon| send(&s, daemon, PAIR, &command))).await;
+                count += usize::from(replies[0] == replies[1]);
+            }
+            count
+        })
+    };
+    assert_eq!(duplicates(None), 0);
+    assert!(duplicates(Some(Mutation::NearestStandIn)) > 0);
 }
 
 /// Three regions of one daemon. Daemon 0 has budgets of 64 KiB for the cache and 1 MiB for durable data.
@@ -459,6 +547,45 @@ fn c5_deleting_an_evicted_set_removes_the_members_that_its_region_had_received_a
         s.cut(0, false);
         pause(8_000).await;
         assert_eq!(send(s, 2, CACHE, "SMEMBERS tag").await, "[unseen]");
+    });
+}
+
+#[test]
+fn c7_a_flush_frees_space_while_a_member_is_away() {
+    let accepted = |mutation| {
+        with_small_daemon(mutation, async |s| {
+            s.cut(2, true);
+            assert_eq!(fill(s, 0, DATA, 0..80, "").await, 80);
+            assert_eq!(send(s, 0, DATA, "FLUSHDB").await, "OK");
+            pause(10_000).await;
+            fill(s, 0, DATA, 80..160, "").await
+        })
+    };
+    assert_eq!(accepted(None), 80);
+    assert!(accepted(Some(Mutation::KeepExpired)) < 40);
+}
+
+#[test]
+fn c7_a_full_store_accepts_an_expire_from_its_clients_and_from_other_regions() {
+    with_small_daemon(None, async |s| {
+        assert!(fill(s, 0, DATA, 0..150, "").await < 150);
+        let mut small = 0;
+        // Trimming the operation log frees some space.
+        for _ in 0..3 {
+            while send(s, 0, DATA, &format!("SET small{small} value")).await == "OK" {
+                small += 1;
+            }
+            pause(3_000).await;
+        }
+        for key in 0..40 {
+            assert_eq!(send(s, key % 2, DATA, &format!("EXPIRE fill{key} 1000")).await, "1");
+        }
+        pause(1_000).await;
+        for key in 0..40 {
+            assert_ne!(send(s, 0, DATA, &format!("TTL fill{key}")).await, "-1");
+        }
+        let grow = format!("EVAL \"redis.call('hset','new','field','{}') redis.call('expire','new',9)\" 1 new", "x".repeat(1_000));
+        assert!(send(s, 0, DATA, &grow).await.contains("OOM"));
     });
 }
 

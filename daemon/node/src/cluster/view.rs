@@ -35,6 +35,8 @@ pub(crate) struct ClusterView {
     pub(crate) placement: Arc<Placement>,
     /// What is missing before the cluster survives the loss of as many members as its size allows (C3).
     pub(crate) missing_redundancy: Option<String>,
+    /// The other members in this node's region.
+    pub(crate) neighbours: Vec<NodeId>,
     replica_counts: BTreeSet<usize>,
     served_fingerprint: u64,
     members_fingerprint: u64,
@@ -114,8 +116,11 @@ impl ClusterView {
         let removals = state.removed.values().map(|stores| stores.len() as u64).sum();
         let mut region_sizes = BTreeMap::new();
         state.members.values().for_each(|member| *region_sizes.entry(&member.region).or_default() += 1);
+        let region = state.members.get(&me).map(|member| &member.region);
+        let neighbours = state.members.values().filter(|member| member.node != me && Some(&member.region) == region);
         Self {
             removals,
+            neighbours: neighbours.map(|member| member.node).collect(),
             missing_redundancy: missing_redundancy(state),
             redis_databases: spec.redis_databases().into_iter().map(redis_database).collect(),
             empty_token: Session::default().with_removals(removals).encode(ClusterTag::of(&state.cluster)).into(),

@@ -6,7 +6,7 @@ use isochrone_gossip::Traffic;
 use isochrone_ident::{Hlc, Kind, NodeId, Slot};
 use isochrone_replica::internal::{ObjectChanges, oldest_write, stub, stub_of};
 use isochrone_replica::{Applied, Delta, Record, Typed};
-use isochrone_store::internal::{ReplicaStore, frees};
+use isochrone_store::internal::{ReplicaStore, frees, sets_deadline};
 use isochrone_store::{Placed, RequestKey, Write, WriteError, WriteSet};
 
 use super::merge::StateExchange;
@@ -169,7 +169,8 @@ impl BatchCommit<'_> {
         let (removals, others): (Vec<_>, Vec<_>) = durable.into_iter().partition(frees);
         let is_stored = |placed: &Placed| self.states.store.contains(placed.slot, &placed.ns, placed.kind, &placed.key);
         let (of_stored, of_missing): (Vec<_>, Vec<_>) = removals.into_iter().partition(is_stored);
-        for entries in [of_stored, of_missing, others] {
+        let (deadlines, others): (Vec<_>, Vec<_>) = others.into_iter().partition(|placed| sets_deadline(placed) && is_stored(placed));
+        for entries in [of_stored, of_missing, deadlines, others] {
             if !self.try_commit(entries).await? {
                 self.stored = Stored::Part;
             }
@@ -214,7 +215,7 @@ impl BatchCommit<'_> {
             let item = |record| ReplicationItem { ns: name.0.clone(), kind: name.1, key: name.2.clone(), what: ItemBody::State(record) };
             if self.states.local.view.load().is_evictable(&name.0) {
                 match ObjectChanges::of(&delta) {
-                    Some(changes) if record.as_ref().is_some_and(|record| changes.builds_on(record)) => {}
+                    Some(changes) if record.as_ref().is_some_and(|record| changes.are_included_in(record)) => {}
                     Some(changes) => items.push(item(stub_of(&changes.to_record()))),
                     None if Typed::apply(record.as_ref().and_then(Record::as_typed), &delta) == Ok(Applied::Covered) => {}
                     None => self.to_evict.push((name.clone(), delta.latest())),

@@ -103,10 +103,12 @@ impl StateExchange {
         }
     }
 
-    /// The small record that replaces a durable key which has expired but is not settled (C7). If another region has extended the
-    /// deadline, a collection may return without the elements that this one has added meanwhile. So it stays while space is plentiful.
+    /// The small record that replaces a durable key which has expired or was flushed, but is not settled (C7). If another region has
+    /// extended the deadline, a collection may return without the elements that this one has added meanwhile. So it stays while space is
+    /// plentiful.
     pub(crate) fn remainder_of(&self, Entry { ns, kind, record, .. }: &Entry) -> Option<Record> {
-        let has_expired = oldest_write(record).is_some() && !record.is_visible(self.local.now(), EXPIRED_FOR_MS);
+        let is_visible = self.local.flushes.apply(ns, record.clone()).is_visible(self.local.now(), EXPIRED_FOR_MS);
+        let has_expired = !is_visible && oldest_write(record).is_some();
         if !has_expired || !self.local.has_cache_rule(Mutation::KeepExpired) || self.local.view.load().is_evictable(ns) {
             return None;
         }

@@ -3,6 +3,7 @@
 pub(crate) mod actors;
 mod batch_builder;
 mod batch_commit;
+mod change_order;
 pub(crate) mod cluster_watermarks;
 pub(crate) mod copies;
 pub(crate) mod find;

@@ -12,12 +12,14 @@ use isochrone_replica::{ReportedWatermarks, Sequence};
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use super::batch_commit::{BatchError, Stored};
+use super::change_order::{BatchTurn, ChangeOrder};
 use crate::cluster::local::LocalNode;
 use crate::cluster::local::stopped;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::merge::StateExchange;
 use crate::eventual::repair::AntiEntropy;
 use crate::eventual::write::WritePath;
+use crate::options::Mutation;
 use crate::wire::error::ExchangeError;
 use crate::wire::frames::FrameQueue;
 use crate::wire::{self, AnsweredRequest, ReplicationItem, ReplicationMessage, ReplicationResponse};
@@ -99,6 +101,7 @@ impl ReplicationReceiver {
         let mut frames = FrameQueue::of(frames);
         let mut waiting: FuturesOrdered<BoxFuture<'static, FrameDone>> = FuturesOrdered::new();
         let mut pieces = Vec::new();
+        let mut order = ChangeOrder::default();
         let mut catching_up = FuturesUnordered::new();
         // The heartbeats that were in flight when a batch was skipped do not hold.
         let mut has_skipped = false;
@@ -120,7 +123,7 @@ impl ReplicationReceiver {
                     if answers.send(wire::encode(&response)).await.is_err() { break }
                 }
                 frame = frames.next(), if waiting.len() < self.local.options.window => match frame {
-                    Some(Ok(bytes)) => match self.frame(&peer, &bytes, &mut pieces) {
+                    Some(Ok(bytes)) => match self.frame(&peer, &bytes, &mut pieces, &mut order) {
                         Ok(FrameWork::Nothing) => {}
                         Ok(FrameWork::Ordered(work)) => waiting.push_back(work),
                         // Runs concurrently with incoming writes, because it may take minutes.
@@ -142,7 +145,13 @@ impl ReplicationReceiver {
         while waiting.next().await.is_some() {}
     }
 
-    fn frame(self: &Arc<Self>, peer: &PeerIdentity, bytes: &PeerBytes, pieces: &mut Vec<u8>) -> Result<FrameWork, ExchangeError> {
+    fn frame(
+        self: &Arc<Self>,
+        peer: &PeerIdentity,
+        bytes: &PeerBytes,
+        pieces: &mut Vec<u8>,
+        order: &mut ChangeOrder,
+    ) -> Result<FrameWork, ExchangeError> {
         let mut message = wire::read(bytes)?;
         if let ReplicationMessage::Piece { bytes: piece, is_last } = &message {
             crate::cluster::pieces::gather(pieces, piece, self.local.options.frame_bytes)?;
@@ -157,12 +166,14 @@ impl ReplicationReceiver {
                 Ok(FrameWork::Ordered(Box::pin(std::future::ready(FrameDone::Watermarks(heard, epoch)))))
             }
             ReplicationMessage::Lapsed { through } => Ok(FrameWork::CatchUp(through)),
-            ReplicationMessage::Batch { through, items, answers } => {
+            ReplicationMessage::Batch { through, mut items, answers } => {
+                let is_planted = self.local.options.has_planted_bug(Mutation::UnorderedChanges);
+                let turn = if is_planted { BatchTurn::default() } else { order.enter(&mut items) };
                 let context = Arc::clone(self);
                 let peer = peer.clone();
-                Ok(FrameWork::Ordered(Box::pin(
-                    async move { FrameDone::Respond(context.apply_batch(&peer, through, items, answers).await) },
-                )))
+                Ok(FrameWork::Ordered(Box::pin(async move {
+                    FrameDone::Respond(context.apply_batch(&peer, through, items, answers, turn).await)
+                })))
             }
         }
     }
@@ -203,9 +214,10 @@ impl ReplicationReceiver {
         through: Sequence,
         items: Vec<ReplicationItem>,
         answers: Vec<AnsweredRequest>,
+        turn: BatchTurn,
     ) -> ReplicationResponse {
         let epoch = self.local.view.load().phase_number();
-        match self.try_apply_batch(peer.node, items, answers).await {
+        match self.apply_in_turn(peer.node, items, answers, turn).await {
             Ok(Stored::All) => ReplicationResponse::Acknowledged { through, epoch },
             Ok(Stored::Part) => {
                 metrics::counter!("isochrone_node_feed_refused_total", "reason" => "store").increment(1);
@@ -219,14 +231,30 @@ impl ReplicationReceiver {
         }
     }
 
-    async fn try_apply_batch(
+    async fn apply_in_turn(
+        &self,
+        peer: NodeId,
+        items: Vec<ReplicationItem>,
+        answers: Vec<AnsweredRequest>,
+        mut turn: BatchTurn,
+    ) -> Result<Stored, BatchError> {
+        let mut stored = self.apply_items(peer, items, answers).await?;
+        let deferred = turn.deferred().await.map_err(|reason| ("gap", reason))?;
+        if !deferred.is_empty() && matches!(self.apply_items(peer, deferred, Vec::new()).await?, Stored::Part) {
+            stored = Stored::Part;
+        }
+        turn.finish();
+        Ok(stored)
+    }
+
+    async fn apply_items(
         &self,
         peer: NodeId,
         mut items: Vec<ReplicationItem>,
         answers: Vec<AnsweredRequest>,
     ) -> Result<Stored, BatchError> {
         self.states.observe_latest(items.iter().map(ReplicationItem::latest).max()).map_err(|reason| ("clock", reason))?;
-        if items.is_empty() {
+        if items.is_empty() && answers.is_empty() {
             return Ok(Stored::All);
         }
         if let Some(item) = items.iter().find(|item| !item.has_credible_causes()) {

@@ -155,7 +155,11 @@ impl RedisPath {
     /// Locks the keys of a transaction, and lets each home run its own commands, so that no large value has to travel. Declines if a
     /// command has no single home.
     async fn run_under_locks(self: &Arc<Self>, batch: &RedisBatch, deadline: Instant) -> Result<Executed, Refusal> {
-        let Some(parts) = self.split_by_home(batch) else { return Ok(Executed::Declined) };
+        let view = self.local.view.load_full();
+        let Some(parts) = self.split_by_home(&view, batch) else { return Ok(Executed::Declined) };
+        let router = KeyRouter { path: self, view: &view, database: &batch.database, is_chosen: false };
+        let place_of = |home: NodeId| if home == self.local.id() { KeyPlace::Local } else { KeyPlace::Remote(home) };
+        let places = BTreeMap::from_iter(parts.iter().flat_map(|(home, part)| part.keys.iter().map(|key| (key, place_of(*home)))));
         let mut locks = HomeLocks::new(self);
         for (home, part) in &parts {
             let options = LockOptions { may_wait: true, wants_records: false, deadline };
@@ -164,9 +168,12 @@ impl RedisPath {
             }
         }
         for (key, version) in &batch.watched {
-            if self.key_version(&batch.database, key).await? != *version {
+            if self.key_version_at(router, key, places[key]).await? != *version {
                 return Ok(Executed::Aborted);
             }
+        }
+        if !places.iter().all(|(key, place)| router.is_still_at(key, *place)) {
+            return Ok(Executed::Moved);
         }
         let under_locks = UnderLocks { locks: locks.number, now_ms: self.now_ms() };
         let commands_of = |part: &HomePart| part_of(batch, part.commands.iter().map(|index| batch.commands[*index].clone()).collect());
@@ -201,20 +208,19 @@ impl RedisPath {
         Ok(Executed::Ran(replies))
     }
 
-    fn split_by_home(&self, batch: &RedisBatch) -> Option<BTreeMap<NodeId, HomePart>> {
+    fn split_by_home(&self, view: &ClusterView, batch: &RedisBatch) -> Option<BTreeMap<NodeId, HomePart>> {
         if !self.local.has_cache_rule(Mutation::NoHomeLocks) {
             return None;
         }
-        let view = self.local.view.load();
         let spec = view.namespace(&batch.database.namespace)?;
         let keys = BatchShape::of(&batch.commands, &batch.watched).keys;
         let mut homes = BTreeMap::new();
         for key in keys {
             let slot = ClusterView::slot(&spec.name, key.as_bytes());
-            if self.is_home_moving(&view, spec, slot) {
+            if self.is_home_moving(view, spec, slot) {
                 return None;
             }
-            homes.insert(key, self.home_of(&view, spec, slot)?);
+            homes.insert(key, self.home_of(view, spec, slot)?);
         }
         let mut parts: BTreeMap<NodeId, HomePart> = BTreeMap::new();
         for (index, command) in batch.commands.iter().enumerate() {

@@ -154,7 +154,12 @@ impl RedisPath {
         self.check_ready(database).await?;
         let view = self.local.view.load_full();
         let router = KeyRouter { path: self, view: &view, database, is_chosen: false };
-        let (spec, _, place) = router.locate(key.as_bytes())?;
+        let (_, _, place) = router.locate(key.as_bytes())?;
+        self.key_version_at(router, key, place).await
+    }
+
+    pub(super) async fn key_version_at(self: &Arc<Self>, router: KeyRouter<'_>, key: &Key, place: KeyPlace) -> Result<KeyVersion, Refusal> {
+        let spec = spec_of(router.view, router.database.namespace_of(key.as_bytes()))?;
         let loaded = router.read_at(self, LoadedKey::missing(spec, key.clone()), place, true, Instant::now() + BATCH_TIMEOUT).await?;
         let version = loaded.version(self.now_ms());
         self.unload(loaded);

@@ -8,6 +8,7 @@ use isochrone_replica::Session;
 
 use super::RedisPath;
 use crate::cluster::view::ClusterView;
+use crate::options::Mutation;
 
 /// The daemon to which a write was forwarded, and its clock afterwards.
 type ForwardedWrite = (NodeId, Hlc);
@@ -57,8 +58,7 @@ impl RedisPath {
         self.local.home.is_serving() && !self.is_home_moving(view, spec, slot)
     }
 
-    /// The first available replica in this region, on which all of the region's daemons agree. If there is none, the replica that got
-    /// the last write, or else the nearest. `None` if no replica is reachable.
+    /// The first available replica in this region, or else a [stand-in](Self::stand_in). `None` if no replica is reachable.
     pub(super) fn home_of(&self, view: &ClusterView, spec: &NamespaceSpec, slot: Slot) -> Option<NodeId> {
         let replicas = || view.placement.eventual.read_set(slot).take(spec.replicas.into());
         for node in replicas().filter(|node| self.is_in_region(view, *node)) {
@@ -70,8 +70,22 @@ impl RedisPath {
             }
         }
         let available: Vec<NodeId> = replicas().filter(|node| self.is_available(*node)).collect();
-        let last = self.state.recent_writes.last(slot).map(|(home, _)| home).filter(|home| available.contains(home));
-        last.or_else(|| self.local.mesh.rank(&available).first().copied()).or_else(|| replicas().find(|node| self.is_reachable(*node)))
+        self.stand_in(view, slot, &available).or_else(|| replicas().find(|node| self.is_reachable(*node)))
+    }
+
+    /// Chooses among the available replicas of other regions, which are in the order of the placement.
+    ///
+    /// All daemons of a region must choose the same one (C6). So only one without neighbours may go by its own round trips, and only one
+    /// whose neighbours are down may stay with the replica that got its last write.
+    fn stand_in(&self, view: &ClusterView, slot: Slot, available: &[NodeId]) -> Option<NodeId> {
+        let neighbours = if self.local.options.has_planted_bug(Mutation::NearestStandIn) { &[][..] } else { &view.neighbours };
+        if let Some((home, _)) = self.state.recent_writes.last(slot)
+            && available.contains(&home)
+            && !neighbours.iter().any(|node| self.is_reachable(*node))
+        {
+            return Some(home);
+        }
+        if neighbours.is_empty() { self.local.mesh.rank(available).first().copied() } else { available.first().copied() }
     }
 
     /// Whether reads go to the home. In a region without a replica of its own, a read copy saves the round trip.

@@ -14,6 +14,7 @@ use super::local::LoadedKey;
 use super::{RedisPath, spec_of};
 use crate::cluster::slot_locks::SlotGuard;
 use crate::cluster::view::ClusterView;
+use crate::options::Mutation;
 
 /// The most that one batch holds in memory. The keys that it names can be much larger than that on disk.
 const LOADED_BYTES_MAX: usize = 1 << 30;
@@ -55,6 +56,13 @@ impl<'a> KeyRouter<'a> {
             },
         };
         Ok((spec, slot, place))
+    }
+
+    /// Whether a key that is locked at `place` still has its home there. A returning home does not wait long for batches that queue for
+    /// locks at its stand-in, so they check this before they commit (C3).
+    pub(super) fn is_still_at(&self, key: &Key, place: KeyPlace) -> bool {
+        self.path.local.options.has_planted_bug(Mutation::CommitAtStandIn)
+            || self.locate(key.as_bytes()).is_ok_and(|(.., now)| now == place)
     }
 }
 

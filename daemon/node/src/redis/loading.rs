@@ -101,6 +101,11 @@ impl<'a> Execution<'a> {
                     return Ok(Some(Executed::Moved));
                 }
             }
+            if !self.home_locks.homes.is_empty() && !self.keys.keys.iter().all(|(key, held)| self.keys.router.is_still_at(key, held.place))
+            {
+                self.release_locks();
+                return Ok(Some(Executed::Moved));
+            }
             return Ok(None);
         }
     }

@@ -56,6 +56,20 @@ impl ObjectChanges {
         Record { version, state: State::Typed(Arc::clone(&self.part)), causes: None }
     }
 
+    /// Whether the whole state that their sender has now includes these changes. It may have lost the key since. Or it may only have
+    /// removed the anchor without a trace, which must not be taken for a loss (C5).
+    #[must_use]
+    pub fn are_included_in(&self, record: &Record) -> bool {
+        let Some(object) = self.intact(record) else { return self.builds_on(record) };
+        let mut writers = self.part.as_object().into_iter().flat_map(RedisObject::writers);
+        self.builds_on(record) || writers.all(|(node, at)| object.latest_of(node) >= Some(at))
+    }
+
+    /// The object of `held`, unless a cache may have lost the anchor from it.
+    pub(super) fn intact<'a>(&self, held: &'a Record) -> Option<&'a RedisObject> {
+        held.as_object().filter(|object| !object.is_stub && object.lost_through < self.anchor.at)
+    }
+
     /// Whether `held` has the anchor, or a write that removed it.
     #[must_use]
     pub fn builds_on(&self, held: &Record) -> bool {

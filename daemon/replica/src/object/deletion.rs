@@ -3,17 +3,20 @@
 //! Applications keep indexes in sets. They read the members, delete those keys, and delete the set, so a member that they never saw must
 //! stay. A string or a hash is deleted by time, as by a tombstone.
 
-use isochrone_ident::{Hlc, NodeId};
+use isochrone_ident::{Hlc, NodeId, WallMicros};
 
 use super::element::Dot;
 use super::{CollectionKind, EditStamp, RedisObject, after};
 use crate::Record;
 
+/// Younger members are not [condensed](RedisObject::condense_removals). That limits how often all elements are visited.
+const CONDENSED_AGE_MIN: Hlc = Hlc::at(WallMicros(1_000_000));
+
 /// The deletes of an object since its base.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Deletion {
     pub(super) latest: Option<Dot>,
-    /// The time up to which a deleter had received each node's writes, in the order of nodes.
+    /// The time up to which each node's members are deleted, in the order of nodes. A deleter had received them, or they were all removed.
     pub(super) received: Vec<(NodeId, Hlc)>,
 }
 
@@ -93,6 +96,24 @@ impl RedisObject {
         self.elements.prune(self.settled);
         self.deletion = deletion;
     }
+
+    /// Replaces the removed members that the editing node added before the oldest live one with a single delete (C7). A sliding window then
+    /// stays small while an absent member keeps its removals from being settled.
+    ///
+    /// It covers only the node's own members, because it may lack some of another node's. A cache may also have lost its own.
+    pub(super) fn condense_removals(&mut self, edit: Dot, settled: Hlc) {
+        if self.lost_through > self.base.hlc {
+            return;
+        }
+        let Some(oldest) = self.oldest() else { return };
+        let through = oldest.at.previous().min(Hlc(edit.at.0.saturating_sub(CONDENSED_AGE_MIN.0)));
+        let deleted = self.deletion.received.iter().find(|(node, _)| *node == edit.node).map_or(Hlc::ZERO, |(_, at)| *at);
+        let previous = deleted.max(self.base.hlc).max(settled);
+        // Each pass covers at least as much time as it leaves, so its cost is spread over the edits of that time.
+        if through.0.saturating_sub(previous.0) >= edit.at.0 - through.0 {
+            self.apply_deletion(&Deletion { latest: None, received: vec![(edit.node, through)] });
+        }
+    }
 }
 
 /// Whether the latest write of a record deleted the key or removed an element. A full store accepts such a record (C7).
@@ -100,4 +121,11 @@ impl RedisObject {
 pub fn is_removal(record: &Record) -> bool {
     let Some(object) = record.as_object() else { return record.state == crate::State::Tombstone };
     !object.exists() || object.elements.changed_since(record.version.hlc.previous()).removed_count() > 0
+}
+
+/// Whether the latest write of a record gave the key a deadline. A full store accepts that too, if the record hardly grows (C7).
+#[must_use]
+pub fn sets_deadline(record: &Record) -> bool {
+    let expiry = record.as_object().and_then(|object| object.expiry);
+    expiry.is_some_and(|expiry| expiry.deadline.is_some() && expiry.set.at == record.version.hlc)
 }

@@ -73,7 +73,11 @@ pub fn edit(held: Option<Record>, edit: Edit, stamp: &EditStamp, lost_through: H
             object.begin_after_loss(lost_through);
         }
         let sets_expiry = matches!(edit, Edit::Expire(_));
+        let adds_member = matches!(edit, Edit::Set(kind, ..) | Edit::IncrementElement(kind, ..) if kind != CollectionKind::Hash);
         object.apply(edit, stamp);
+        if adds_member && object.has_many_removed() {
+            object.condense_removals(Dot::of(stamp.version), stamp.settled);
+        }
         if !sets_expiry && let Some(deadline) = object.deadline() {
             object.seen_expiry = Some(Expiry { set: Dot::of(stamp.version), deadline: Some(deadline) });
         }
@@ -98,10 +102,14 @@ impl RedisObject {
             }
         }
         self.note_write(dot.node, dot.at);
-        if stamp.settled > self.settled.max(self.base.hlc) && self.elements.removed_count() >= PRUNED_MIN.max(self.elements.len() / 3) {
+        if stamp.settled > self.settled.max(self.base.hlc) && self.has_many_removed() {
             self.settled = stamp.settled;
             self.elements.prune(self.settled);
         }
+    }
+
+    fn has_many_removed(&self) -> bool {
+        self.elements.removed_count() >= PRUNED_MIN.max(self.elements.len() / 3)
     }
 
     /// Discards an expired key. The new base does not depend on the time of the edit, so that the writes of two nodes that both start

@@ -208,6 +208,7 @@ impl Loss {
                 let would_discard_base = self.suspect_through(held).is_some_and(|through| changes.anchor.at <= through);
                 if would_discard_base { held.clone().merge(self.without_suspect_parts(held, record)).ok() } else { None }
             }
+            Some(held) if changes.intact(held).is_some() => None,
             // Pulling every key that was evicted would cost each batch a round trip.
             _ if changes.anchor.at <= self.through || held.and_then(stub_through).is_some() => Some(self.begun(held, stub_of(&record))),
             _ => None,

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use isochrone_ident::{Hlc, NodeId, WallMicros};
-use isochrone_replica::CollectionKind::{self, Hash};
-use isochrone_replica::internal::{disown, edit, stub};
+use isochrone_replica::CollectionKind::{self, Hash, Set};
+use isochrone_replica::internal::{Loss, ObjectChanges, disown, edit, stub};
 use isochrone_replica::{Edit, EditStamp, Record};
 
 use crate::fixtures::version;
@@ -60,4 +60,31 @@ fn c2_a_removal_takes_effect_although_the_key_became_a_stub_only_here() {
     let here = merge(&elsewhere, &stub(NodeId(3), time(20)));
     let removed = disown(Some(&here), &stamp(30, 2), Hlc::ZERO).expect("the others must learn of it");
     assert_eq!(fields(merge(&elsewhere, &removed)), [""; 0]);
+}
+
+#[test]
+fn c7_a_cache_does_not_take_a_member_that_it_has_lost_for_removed() {
+    let add = |held, member: u64, at_ms| edit(held, Edit::Set(Set, member.to_string().into(), Bytes::new()), &stamp(at_ms, 1), time(10));
+    let elsewhere = edit(None, Edit::Set(Set, "lost".into(), Bytes::new()), &stamp(10, 1), Hlc::ZERO);
+    let mut here = add(None, 0, 20);
+    for member in 1..20 {
+        here = add(Some(here), member, member * 1000);
+        here = edit(Some(here), Edit::Remove((member - 1).to_string().into()), &stamp(member * 1000 + 1, 1), time(10));
+    }
+    assert_eq!(fields(merge(&elsewhere, &here)), ["lost", "19"]);
+}
+
+#[test]
+fn c5_a_set_that_was_emptied_is_not_taken_for_lost() {
+    let add = |held, member: &'static str, at_ms, lost| edit(held, Edit::Set(Set, member.into(), Bytes::new()), &stamp(at_ms, 1), lost);
+    let remove = |held, member: &'static str, at_ms| edit(Some(held), Edit::Remove(member.into()), &stamp(at_ms, 1), Hlc::ZERO);
+    let first = add(None, "anchor", 10, Hlc::ZERO);
+    let sent = add(Some(first.clone()), "new", 20, Hlc::ZERO);
+    let delta = ObjectChanges::since(sent.as_object().expect("an object"), NodeId(1), time(15)).expect("the anchor is older");
+    let changes = ObjectChanges::of(&delta).expect("changes");
+    assert!(changes.are_included_in(&remove(remove(sent, "anchor", 30), "new", 31)));
+    assert!(!changes.are_included_in(&add(None, "begun again", 30, time(20))));
+
+    let other_key_lost = Loss { through: time(12), settled: Hlc::ZERO };
+    assert_eq!(other_key_lost.admit_changes(Some(&remove(first, "anchor", 18)), changes), None, "it must be pulled");
 }

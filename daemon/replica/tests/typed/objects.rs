@@ -253,16 +253,20 @@ proptest! {
     #[test]
     fn r2_a_set_matches_an_observed_remove_set_while_removed_members_are_dropped(
         steps in prop::collection::vec((0..NODES, 0..10_u8, 0..24_u8), 1..200),
+        is_member_away in any::<bool>(),
     ) {
-        let mut replicas = Replicas::new();
+        let mut replicas = Replicas { is_format_4: is_member_away, ..Replicas::new() };
         let mut known: [BTreeSet<(bool, u8, usize)>; NODES] = Default::default();
         for (id, (node, action, member)) in steps.into_iter().enumerate() {
+            replicas.now_ms += 200;
             match action {
                 0..4 => {
                     replicas.add(node, member);
                     known[node].insert((true, member, id));
                 }
                 4..8 => {
+                    let oldest = replicas.live(node).and_then(|live| CollectionKind::decode(&live)?.1.into_iter().next());
+                    let member = oldest.filter(|_| action > 4).map_or(member, |(name, _)| number(Some(&name)) as u8);
                     replicas.play(node, &Step::Remove(member));
                     let seen: Vec<_> = known[node].iter().filter(|add| add.1 == member).map(|add| (false, member, add.2)).collect();
                     known[node].extend(seen);
@@ -274,7 +278,9 @@ proptest! {
                 }
                 _ => {
                     replicas.converge();
-                    replicas.settled = version(replicas.now_ms, 0).hlc;
+                    if !is_member_away {
+                        replicas.settled = version(replicas.now_ms, 0).hlc;
+                    }
                     let all: BTreeSet<_> = known.iter().flatten().copied().collect();
                     known.fill(all);
                 }
@@ -425,6 +431,24 @@ fn r2_a_set_with_changing_members_stays_small_and_a_large_one_has_small_deltas()
     let since = version(replicas.now_ms - 1, 0).hlc;
     let delta = replicas.records[0].as_object().expect("an object").changes_since(NodeId(1), since);
     assert_eq!(delta.elements(Set), [(text(1999), Bytes::new())]);
+}
+
+#[test]
+fn c7_a_sliding_window_stays_small_while_a_member_is_away_and_keeps_what_that_member_added() {
+    let mut replicas = Replicas { is_format_4: true, ..Replicas::new() };
+    replicas.add(0, 0);
+    replicas.converge();
+    replicas.add(2, "away");
+    for member in 0..2000 {
+        let node = member % 2;
+        replicas.now_ms += 100;
+        replicas.add(node, member + 1);
+        replicas.edit(node, Edit::Remove(text(member)));
+        replicas.pull(1 - node, node);
+        assert!(encoded(&replicas.records[node]).len() < 1000, "after {member}");
+    }
+    replicas.converge();
+    assert_eq!(replicas.members(2), [text(2000), text("away")]);
 }
 
 #[test]

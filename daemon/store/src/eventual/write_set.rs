@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Namespace, Slot, Version, WallMicros};
-use isochrone_replica::internal::{ObjectChanges, is_removal};
+use isochrone_replica::internal::{ObjectChanges, is_removal, sets_deadline};
 use isochrone_replica::{Causes, Change, Delta, Entry, Record, Sequence, Stamp, TypedLimits, Upkeep};
 use serde::Serialize;
 
@@ -183,6 +183,15 @@ impl Write {
             Self::Change { change: Change::UpdateSet { add, .. }, .. } => add.is_empty(),
             Self::Change { change: Change::UpdateMap { set, add, .. }, .. } => set.is_empty() && add.is_empty(),
             Self::Change { .. } => false,
+        }
+    }
+
+    /// Whether the write ends with an `EXPIRE`.
+    pub(crate) fn sets_deadline(&self) -> bool {
+        match self {
+            Self::Merge(record) => sets_deadline(record),
+            Self::Apply { delta, .. } => ObjectChanges::of(delta).is_some_and(|changes| sets_deadline(&changes.to_record())),
+            Self::Prune(_) | Self::Change { .. } => false,
         }
     }
 }

@@ -33,6 +33,9 @@ pub(crate) const CLEANUP_ROWS_MAX: usize = 1024;
 /// Deletes may exceed the durable budget by 1/64, so that a full store can be emptied.
 const RESERVE_SHIFT: u32 = 6;
 
+/// An upper bound on what a deadline adds to a record, including the error of [`estimate`].
+const DEADLINE_BYTES_MAX: u64 = 256;
+
 /// An upper bound on a stored response's overhead: the seal, the expiry time and a counter's value.
 const RESPONSE_HEADER_BYTES: usize = 42;
 
@@ -190,20 +193,35 @@ impl<'t> CommitWork<'t> {
         Ok(Err(self.full("durable data has used up its disk budget")))
     }
 
-    /// Whether the set only deletes and removes, and fits in the reserve. A delete of a stored key always does (C7).
+    /// Whether the set only deletes, removes and sets deadlines, and fits in the reserve. A delete of a stored key always does (C7).
     fn fits_as_removals(&mut self, set: &WriteSet) -> Result<bool, redb::Error> {
+        let bound = self.options.durable_bytes_max();
+        let mut reserve = bound >> RESERVE_SHIFT;
         let mut only_shrinks = true;
         for placed in set.entries.iter().filter(|placed| !placed.evictable) {
-            if !placed.write.frees() {
-                return Ok(false);
-            }
             self.set_row(placed);
+            if !placed.write.frees() {
+                if !self.only_sets_deadline(placed)? {
+                    return Ok(false);
+                }
+                // Sliding expiries must leave space for removals.
+                reserve = bound >> (RESERVE_SHIFT + 1);
+            }
             let is_delete = matches!(&placed.write, Write::Merge(record) if oldest_write(record).is_none());
             only_shrinks &= is_delete && self.held()?.is_some();
         }
-        let bound = self.options.durable_bytes_max();
-        let has_reserve = self.ledger.durable_bytes() - self.ledger.log_bytes < bound + (bound >> RESERVE_SHIFT);
+        let has_reserve = self.ledger.durable_bytes() - self.ledger.log_bytes < bound + reserve;
         Ok(!set.entries.is_empty() && (only_shrinks || has_reserve))
+    }
+
+    /// Whether a write gives the record at `self.row` a deadline, and adds nothing of any size.
+    fn only_sets_deadline(&mut self, placed: &Placed) -> Result<bool, redb::Error> {
+        if !placed.write.sets_deadline() {
+            return Ok(false);
+        }
+        let Some(held) = self.held()? else { return Ok(false) };
+        let replaced = if placed.write.replaces() { held.cost } else { record_cost(&self.row, 0) };
+        Ok(estimate(placed) <= replaced + DEADLINE_BYTES_MAX)
     }
 
     fn full(&self, why: &str) -> WriteError {

@@ -13,7 +13,7 @@ use crate::eventual::write_set::{Before, Changed, Placed};
 /// The metadata of a stored record.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct HeldRecord {
-    cost: u64,
+    pub(super) cost: u64,
     /// Its position in the eviction order.
     pub(super) insertion: Option<u64>,
     /// Its fingerprint in the slot's digest. `None` if it is not counted or is corrupt.
