@@ -266,7 +266,11 @@ proptest! {
                 }
                 4..8 => {
                     let oldest = replicas.live(node).and_then(|live| CollectionKind::decode(&live)?.1.into_iter().next());
-                    let member = oldest.filter(|_| action > 4).map_or(member, |(name, _)| number(Some(&name)) as u8);
+                    // Most removals take the oldest member, as in a sliding window.
+                    let member = match oldest {
+                        Some((name, _)) if action > 4 => number(Some(&name)) as u8,
+                        _ => member,
+                    };
                     replicas.play(node, &Step::Remove(member));
                     let seen: Vec<_> = known[node].iter().filter(|add| add.1 == member).map(|add| (false, member, add.2)).collect();
                     known[node].extend(seen);
