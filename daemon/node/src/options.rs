@@ -335,6 +335,8 @@ pub enum Mutation {
     KeepExpired,
     /// C7: a full replica rejects whole batches.
     RejectWhenFull,
+    /// Q16e: the expiry sweep sees only the keys that have been due the longest.
+    ExpireOnePage,
 }
 
 impl NodeOptions {

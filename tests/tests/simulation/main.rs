@@ -1,5 +1,6 @@
 //! Whole clusters in virtual time, each from one seed. Run them with `.ci/long simulations`.
 
+mod abandoned_locks;
 mod accidents;
 mod contention;
 mod fences;

@@ -20,11 +20,12 @@ use tokio::time::Instant;
 use super::QuorumEngine;
 use super::moves::ResponseChannel;
 use crate::cluster::local::LocalNode;
+use crate::options::Mutation;
 use crate::strong::path::StrongPath;
 use crate::strong::sagas::SagaDriver;
 
-/// The maximum number of expired keys that one pass handles.
-const EXPIRED_MAX: usize = 256;
+/// How many expired keys are read from the store at a time.
+const EXPIRED_PAGE_KEYS: usize = 256;
 /// How many expired keys are handled concurrently.
 const EXPIRY_CONCURRENCY: usize = 32;
 /// The timeout for expiring one key.
@@ -192,10 +193,23 @@ async fn collect_keys(context: &StrongUpkeep, configuration: Arc<Configuration>,
 
 /// Handles the keys that are due. Expired values become tombstones (E8), unmonitored sessions end (L3), transaction records are deleted
 /// (T2d), and sagas without a driver are resumed here (T5).
+///
+/// It reads past the keys that stay due, such as sessions that are being monitored, so that they do not hide the others (Q16e).
 async fn expire(context: &Arc<StrongUpkeep>) {
-    let due = context.strong_path.strong.store.expired(context.local.now(), None, EXPIRED_MAX).unwrap_or_default().into_iter();
-    let each = due.filter(|due| context.strong_path.strong.maintains_slot(due.slot)).map(|due| handle_due_key(context, due));
-    futures_util::stream::iter(each).for_each_concurrent(EXPIRY_CONCURRENCY, |look| look).await;
+    let strong = &context.strong_path.strong;
+    let now = context.local.now();
+    let mut after = None;
+    loop {
+        let page = strong.store.expired(now, after.as_ref(), EXPIRED_PAGE_KEYS).unwrap_or_default();
+        let is_last = page.len() < EXPIRED_PAGE_KEYS || context.local.options.has_planted_bug(Mutation::ExpireOnePage);
+        after = page.last().cloned();
+        let each = page.into_iter().filter(|due| strong.maintains_slot(due.slot)).map(|due| handle_due_key(context, due));
+        futures_util::stream::iter(each).for_each_concurrent(EXPIRY_CONCURRENCY, |look| look).await;
+        if is_last {
+            return;
+        }
+        tokio::task::yield_now().await;
+    }
 }
 
 async fn handle_due_key(context: &Arc<StrongUpkeep>, Expiring { slot, name, .. }: Expiring) {
@@ -210,7 +224,7 @@ async fn handle_due_key(context: &Arc<StrongUpkeep>, Expiring { slot, name, .. }
         }
     } else if name.namespace == *sessions_namespace() {
         if let Some(held) = held() {
-            context.strong_path.expire_session(&name, &held).await;
+            context.strong_path.watch_abandoned_session(&name, &held);
         }
     } else {
         let change =

@@ -212,8 +212,11 @@ impl StrongPath {
     /// Monitors a session, so that its lock is freed soon after renewals stop (L3).
     pub(super) fn watch_session(self: &Arc<Self>, register: &KeyName, party: &Party, renewals: u32) {
         let mut watched = lock(&self.strong.watched.0);
+        if watched.get(&party.session).is_some_and(|watching| !watching.task.is_finished()) {
+            return;
+        }
         watched.retain(|_, watching| !watching.task.is_finished());
-        if watched.len() >= WATCHED_MAX || watched.contains_key(&party.session) {
+        if watched.len() >= WATCHED_MAX {
             return;
         }
         let (context, register, session, party) = (Arc::clone(self), register.clone(), party.session, party.clone());
@@ -288,11 +291,12 @@ impl StrongPath {
         }
     }
 
-    /// Expires a session that is no longer monitored, because its daemon has died and no client has requested its lock since.
-    pub(super) async fn expire_session(&self, name: &KeyName, held: &Envelope) {
+    /// Monitors a session whose daemon has died, and whose lock no client has requested since. Ending it can take a whole TTL (L3), which the
+    /// expiry sweep must not wait for (Q16e).
+    pub(super) fn watch_abandoned_session(self: &Arc<Self>, name: &KeyName, held: &Envelope) {
         let (Some(session), Ok(id)) = (held.session(), name.key.as_bytes().try_into().map(u128::from_be_bytes)) else { return };
         let party = Party { session: SessionId(id), owner: Arc::from(""), ttl_micros: session.ttl_micros };
-        evict_when_silent(self, &self.lock_options(), &lock_register(session.lock.clone()), &party, 0).await;
+        self.watch_session(&lock_register(session.lock.clone()), &party, 0);
     }
 }
 
