@@ -335,6 +335,10 @@ pub enum Mutation {
     KeepExpired,
     /// C7: a full replica rejects whole batches.
     RejectWhenFull,
+    /// C5: a batch's additions to sets do not wait for its other writes.
+    IndexBeforeEntry,
+    /// C2: a replication stream that has ended keeps its comparison while its last batches finish.
+    KeepCatchUp,
     /// Q16e: the expiry sweep sees only the keys that have been due the longest.
     ExpireOnePage,
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::{join_all, join3};
+use futures_util::future::{join, join_all, join3};
 use http::Method;
 use isochrone_edge::{DepartureOrder, LifecycleOperator, Operator};
 use isochrone_node::{Mutation, NodeOptions};
@@ -100,6 +100,29 @@ fn c2_a_script_that_has_read_an_outdated_key_does_not_bring_it_back() {
     };
     assert_eq!(old_values(None), 0);
     assert!(old_values(Some(Mutation::EvictDuringEdit)) > 0);
+}
+
+/// Daemon 2 has a slow disk and a slow link, so it lapses again every second. That ends each stream while it compares its cache.
+#[test]
+fn c2_a_daemon_that_lapses_again_while_it_catches_up_keeps_receiving() {
+    let last_write = |mutation| {
+        let tune: fn(&mut NodeOptions) = |options| options.hints.age_max = Duration::from_millis(300);
+        play(&Plan { cluster_file: CLUSTER_FILE, tune: Some(tune), ..scripted(mutation) }, async |s| {
+            s.settle(3).await;
+            lock(&s.shared.disks)[2].store.slow_syncs(Duration::from_millis(400));
+            for round in 0..400 {
+                send(&s, round % 2, [CACHE, DATA, DATA][round % 3], &format!("SET key{} {round}", round % 50)).await;
+                pause(50).await;
+            }
+            lock(&s.shared.disks)[2].store.slow_syncs(Duration::ZERO);
+            pause(5_000).await;
+            send(&s, 0, DATA, "SET last arrived").await;
+            pause(5_000).await;
+            send(&s, 2, DATA, "GET last").await
+        })
+    };
+    assert_eq!(last_write(None), "arrived");
+    assert_ne!(last_write(Some(Mutation::KeepCatchUp)), "arrived");
 }
 
 #[test]
@@ -203,6 +226,43 @@ fn c4_to_c6_planted_bugs_are_noticed_by_applications() {
     assert_caught(&[(Mutation::ForgetDeadline, 1)], Wrong::EndlessLimiter);
     assert_caught(&[(Mutation::DeleteUnseen, 1)], Wrong::EscapedEntry);
     assert_caught(&[(Mutation::NoHomeLocks, 4)], Wrong::TooManyHolders);
+}
+
+/// Daemon 0 reaches its neighbour 3 later than it reaches region 1, which keeps invalidating the tags.
+#[test]
+fn c5_an_entry_is_written_before_its_tag_lists_it_in_a_transaction_a_pipeline_or_a_script() {
+    const WRITE: &str = "redis.call('set',KEYS[1],1) redis.call('sadd',KEYS[2],KEYS[1])";
+    const INVALIDATE: &str = "for _,key in ipairs(redis.call('smembers',KEYS[1])) do redis.call('del',key) end redis.call('del',KEYS[1])";
+    let escaped = |mutation| {
+        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
+            s.settle_with_slots().await;
+            s.set_delay([0, 3], Duration::from_millis(250));
+            pause(5_000).await;
+            let mut escaped = [0; 3];
+            for (number, form) in (0..36).map(|number| (number, number % 3)) {
+                let commands = match form {
+                    0 => format!("MULTI;SET entry{number} 1;SADD tag{number} entry{number};EXEC"),
+                    1 => format!("SET entry{number} 1;SADD tag{number} entry{number}"),
+                    _ => format!("EVAL \"{WRITE}\" 2 entry{number} tag{number}"),
+                };
+                let commands = Vec::from_iter(commands.split(';').map(str::to_owned));
+                let write = s.at(0, async move |node, _| Connection::open(&node).pipeline(DATA, &commands).await);
+                let invalidate = async {
+                    while send(&s, 1, DATA, &format!("SCARD tag{number}")).await == "0" {
+                        pause(20).await;
+                    }
+                    send(&s, 1, DATA, &format!("EVAL \"{INVALIDATE}\" 1 tag{number}")).await
+                };
+                join(write, invalidate).await;
+                pause(500).await;
+                escaped[form] += usize::from(send(&s, 1, DATA, &format!("EXISTS entry{number}")).await != "0");
+            }
+            escaped
+        })
+    };
+    assert_eq!(escaped(None), [0; 3]);
+    let with_bug = escaped(Some(Mutation::IndexBeforeEntry));
+    assert!(!with_bug.contains(&0), "{with_bug:?}");
 }
 
 /// Daemon 1 adds `late` while the set's oldest member has not reached daemon 2, which must therefore pull the set. The next change builds

@@ -273,10 +273,13 @@ impl ReadPath {
         let replicas = view.replicas(wanted.ns, wanted.slot).read;
         let deadline = wanted.deadline.min(Instant::now() + self.local.options.read_deadline);
         let deadline = if wanted.session.is_empty() { deadline } else { deadline.min(Instant::now() + self.local.options.session_wait) };
-        let deadline = match self.timeout_with_copy(wanted, &replicas) {
-            Some(wait) if copies => deadline.min(Instant::now() + wait),
-            _ => deadline,
-        };
+        if copies && let Some(wait) = self.timeout_with_copy(wanted, &replicas) {
+            let result = self.hedged_read(&replicas, wanted, copies, deadline.min(Instant::now() + wait)).await;
+            // If the copy was invalidated meanwhile, the replicas get the rest of the time.
+            if result.is_ok() || Instant::now() >= deadline || self.timeout_with_copy(wanted, &replicas).is_some() {
+                return result;
+            }
+        }
         self.hedged_read(&replicas, wanted, copies, deadline).await
     }
 

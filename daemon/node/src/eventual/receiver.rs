@@ -142,6 +142,10 @@ impl ReplicationReceiver {
                 _ = changed.changed() => {}
             }
         }
+        // The comparison is no longer polled. If it kept its place in the queue of a lock, the batches would wait for it forever.
+        if !self.local.options.has_planted_bug(Mutation::KeepCatchUp) {
+            catching_up.clear();
+        }
         while waiting.next().await.is_some() {}
     }
 

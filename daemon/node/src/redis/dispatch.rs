@@ -3,7 +3,7 @@
 //! If one daemon is the home of all keys, the batch runs there. Otherwise each home runs its own commands, which in a transaction happens
 //! under locks (C6). A command whose keys have several homes runs here. So does a batch with a strong key, unless it loses a conflict.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use super::execution::{BatchShape, Executed, Role};
 use super::forwarding::{Forwarded, UnderLocks};
 use super::hand_over::RouteTicket;
 use super::home_locks::{HomeLocks, LockOptions};
+use super::index_order::PipelineRound;
 use super::keyspace::{KeyPlace, KeyRouter};
 use super::{BATCH_TIMEOUT, RedisPath};
 use crate::cluster::home_state::{HAND_OVER_POLL, HomePhase};
@@ -176,15 +177,16 @@ impl RedisPath {
             return Ok(Executed::Moved);
         }
         let under_locks = UnderLocks { locks: locks.number, now_ms: self.now_ms() };
-        let commands_of = |part: &HomePart| part_of(batch, part.commands.iter().map(|index| batch.commands[*index].clone()).collect());
-        let commit = |(home, part): (NodeId, RedisBatch)| async move {
+        let commands_of = |part: &HomePart| Vec::from_iter(part.commands.iter().map(|index| batch.commands[*index].clone()));
+        let commit = |home: NodeId, commands| async move {
+            let part = part_of(batch, commands);
             if home == self.local.id() {
                 self.execute_locked(&part, home, under_locks, deadline).await.map(Forwarded::Done)
             } else {
                 self.forward(home, &part, Some(under_locks), deadline).await
             }
         };
-        let results = join_all(Vec::from_iter(parts.iter().map(|(home, part)| commit((*home, commands_of(part)))))).await;
+        let results = self.commit_parts(parts.iter().map(|(home, part)| (*home, commands_of(part))).collect(), commit).await;
         if results.iter().all(|result| matches!(result, Ok(Forwarded::Done(Executed::Ran(_))))) {
             locks.homes.clear();
         }
@@ -193,7 +195,7 @@ impl RedisPath {
         for (part, mut result) in parts.values().zip(results) {
             // Its replies do not fit in a message, or its home has failed.
             if matches!(result, Ok(Forwarded::Done(Executed::Declined))) {
-                result = self.execute(&commands_of(part), Role::Coordinator, deadline).await.map(Forwarded::Done);
+                result = self.execute(&part_of(batch, commands_of(part)), Role::Coordinator, deadline).await.map(Forwarded::Done);
             }
             let ran = match result {
                 Ok(Forwarded::Done(Executed::Ran(ran))) => ran,
@@ -262,16 +264,25 @@ impl RedisPath {
         let may_write = BatchShape::of(&batch.commands, &[]).may_write;
         let mut replies = vec![Reply::Nil; batch.commands.len()];
         let mut budget = ReplyBudget::default();
-        let mut next = 0;
-        while next < batch.commands.len() {
+        let mut waiting = VecDeque::from_iter(0..batch.commands.len());
+        while !waiting.is_empty() {
             if let Some(error) = budget.exceeded() {
-                replies[next..].fill(error);
+                for index in waiting {
+                    replies[index] = error.clone();
+                }
                 break;
             }
             let ticket = self.state.away.ticket();
             let mut by_route = BTreeMap::<_, Vec<usize>>::new();
-            while let Some(command) = batch.commands.get(next) {
+            let mut round = PipelineRound::default();
+            let mut deferred = Vec::new();
+            while let Some(&next) = waiting.front() {
+                let command = &batch.commands[next];
                 let mut shape = BatchShape::of([command], &[]);
+                if !shape.spans_keys && self.orders_indexes() && round.defers(command, &shape) {
+                    deferred.extend(waiting.pop_front());
+                    continue;
+                }
                 shape.may_write = may_write;
                 let route = self.route(&batch.database, &shape).map_or(Route::Here, |(route, _)| route);
                 let is_barrier = route == Route::Several || shape.spans_keys;
@@ -281,10 +292,13 @@ impl RedisPath {
                     break;
                 }
                 by_route.entry(route).or_default().push(next);
-                next += 1;
+                waiting.pop_front();
                 if is_barrier {
                     break;
                 }
+            }
+            for index in deferred.into_iter().rev() {
+                waiting.push_front(index);
             }
             let parts = Vec::from_iter(by_route.iter().map(|(route, indexes)| {
                 let part = part_of(&batch, indexes.iter().map(|index| batch.commands[*index].clone()).collect());

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::forwarding::UnderLocks;
 use super::home_locks::HomeLocks;
+use super::index_order::Writes;
 use super::interpreters::{interpreter_for, run_long};
 use super::keyspace::{BatchKeys, KeyPlace, KeyRouter, Missing};
 use super::local::LoadedKey;
@@ -339,6 +340,13 @@ impl<'a> Execution<'a> {
             return Ok(false);
         }
         self.strong_guards.clear();
+        let own = Writes::of_effects(local.iter().map(|(_, effects)| effects.as_slice()));
+        let goes_first = |_: &NodeId, commands: &mut Vec<Vec<Bytes>>| path.orders_indexes() && Writes::of_commands(commands) < own;
+        let earlier = BTreeMap::from_iter(remote.extract_if(.., goes_first));
+        if !earlier.is_empty() {
+            Box::pin(path.apply_at_homes(&self.batch.database, earlier, &mut self.home_locks, now_ms, deadline)).await?;
+            is_partly_applied = true;
+        }
         let (has_local, guards) = (!local.is_empty(), std::mem::take(&mut self.keys.guards).into_values().collect());
         let committed = path.commit_local(self.keys.router.view, local, guards, now_ms, deadline).await;
         committed.map_err(|refusal| if is_partly_applied { partly_applied(&refusal.to_string()) } else { refusal })?;

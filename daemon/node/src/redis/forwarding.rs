@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, Refusal};
 use isochrone_gossip::CallError;
 use isochrone_ident::{NodeId, lock};
@@ -50,7 +49,7 @@ impl RedisPath {
     ) -> Result<(), Refusal> {
         let homes: Vec<NodeId> = commands.keys().copied().collect();
         let held = &*locks;
-        let apply = |(home, commands)| async move {
+        let apply = |home, commands| async move {
             let under_locks = held.homes.contains(&home).then_some(UnderLocks { locks: held.number, now_ms });
             let mut batch = RedisBatch::new(Arc::clone(database), commands, Protocol::Resp2);
             batch.is_transaction = true;
@@ -60,7 +59,7 @@ impl RedisPath {
                 Forwarded::Failed(error) => Err(partly_applied(String::from_utf8_lossy(&error).trim())),
             }
         };
-        join_all(commands.into_iter().map(apply).collect::<Vec<_>>()).await.into_iter().collect::<Result<(), _>>()?;
+        self.commit_parts(commands.into_iter().collect(), apply).await.into_iter().collect::<Result<(), _>>()?;
         locks.homes.retain(|home| !homes.contains(home));
         Ok(())
     }

@@ -20,6 +20,7 @@ mod groups;
 mod hand_over;
 mod home_locks;
 mod homes;
+mod index_order;
 mod interpreters;
 mod keyspace;
 mod listing;

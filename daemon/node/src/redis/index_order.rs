@@ -1,0 +1,129 @@
+//! Orders a batch's writes at several homes, so that an entry is stored before a set lists it (C5).
+//!
+//! Applications write an entry and add its key to an index, such as a tag's set. If the addition ran first, a client could read the index
+//! and delete the entry before it is written. The entry would survive, and no index would list it.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use isochrone_ident::{Key, NodeId};
+use isochrone_redis::Effect;
+
+use super::RedisPath;
+use super::execution::BatchShape;
+use crate::options::Mutation;
+
+/// What one home's part of a transaction writes. Parts commit in this order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Writes {
+    Entries,
+    Both,
+    Indexes,
+}
+
+impl Writes {
+    const fn new(has_entry: bool, has_index: bool) -> Self {
+        match (has_entry, has_index) {
+            (_, false) => Self::Entries,
+            (true, true) => Self::Both,
+            (false, true) => Self::Indexes,
+        }
+    }
+
+    pub(super) fn of_commands(commands: &[Vec<Bytes>]) -> Self {
+        let indexes = BTreeSet::from_iter(commands.iter().filter(|command| adds_member(command)).filter_map(|command| command.get(1)));
+        let has_entry = commands.iter().filter_map(|command| command.get(1)).any(|key| !indexes.contains(key));
+        Self::new(has_entry, !indexes.is_empty())
+    }
+
+    /// `keys` has the effects on each key.
+    pub(super) fn of_effects<'a>(keys: impl Iterator<Item = &'a [Effect]>) -> Self {
+        let adds_member =
+            |effect: &Effect| matches!(effect, Effect::AddMember(_) | Effect::SetScore { .. } | Effect::IncrementScore { .. });
+        let is_index = Vec::from_iter(keys.map(|effects| effects.iter().any(adds_member)));
+        Self::new(is_index.contains(&false), is_index.contains(&true))
+    }
+}
+
+fn adds_member(command: &[Bytes]) -> bool {
+    command.first().is_some_and(|name| ["sadd", "zadd", "zincrby"].iter().any(|adds| name.eq_ignore_ascii_case(adds.as_bytes())))
+}
+
+/// Chooses which commands of a pipeline must wait for the next round. The commands of one round run at their homes concurrently.
+#[derive(Default)]
+pub(super) struct PipelineRound {
+    has_entry: bool,
+    indexes: BTreeSet<Key>,
+    deferred: BTreeSet<Key>,
+}
+
+impl PipelineRound {
+    /// Call it for each command, in order. The commands of one key keep their order.
+    pub(super) fn defers(&mut self, command: &[Bytes], shape: &BatchShape) -> bool {
+        let adds_member = adds_member(command);
+        if (adds_member && self.has_entry) || !self.deferred.is_disjoint(&shape.keys) {
+            self.deferred.extend(shape.keys.iter().cloned());
+            return true;
+        }
+        if adds_member {
+            self.indexes.extend(shape.keys.iter().cloned());
+        } else if shape.may_write && !shape.keys.is_subset(&self.indexes) {
+            self.has_entry = true;
+        }
+        false
+    }
+}
+
+impl RedisPath {
+    pub(super) fn orders_indexes(&self) -> bool {
+        self.local.has_cache_rule(Mutation::IndexBeforeEntry)
+    }
+
+    /// Commits each home's commands, and returns the results in the order of `parts`. Parts that write the same kinds run concurrently.
+    pub(super) async fn commit_parts<F: Future>(
+        &self,
+        parts: Vec<(NodeId, Vec<Vec<Bytes>>)>,
+        commit: impl Fn(NodeId, Vec<Vec<Bytes>>) -> F,
+    ) -> Vec<F::Output> {
+        let mut stages = [Vec::new(), Vec::new(), Vec::new()];
+        for (position, (home, commands)) in parts.into_iter().enumerate() {
+            let writes = if self.orders_indexes() { Writes::of_commands(&commands) } else { Writes::Entries };
+            let committed = commit(home, commands);
+            stages[writes as usize].push(async move { (position, committed.await) });
+        }
+        let mut results = Vec::new();
+        for stage in stages {
+            results.extend(join_all(stage).await);
+        }
+        results.sort_by_key(|(position, _)| *position);
+        results.into_iter().map(|(_, result)| result).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn commands(text: &'static str) -> Vec<Vec<Bytes>> {
+        text.split("; ").map(|command| command.split(' ').map(Bytes::from).collect()).collect()
+    }
+
+    fn deferred(text: &'static str) -> Vec<usize> {
+        let mut round = PipelineRound::default();
+        let defers = |(position, command): (usize, &Vec<Bytes>)| round.defers(command, &BatchShape::of([command], &[])).then_some(position);
+        commands(text).iter().enumerate().filter_map(defers).collect()
+    }
+
+    #[test]
+    fn c5_a_part_that_only_adds_to_indexes_commits_last() {
+        let parts = ["HSET entry a 1; EXPIRE entry 9", "SET entry 1; sadd tag entry", "ZADD tag 1 entry; EXPIRE tag 9"];
+        assert_eq!(parts.map(|part| Writes::of_commands(&commands(part))), [Writes::Entries, Writes::Both, Writes::Indexes]);
+    }
+
+    #[test]
+    fn c5_a_pipeline_defers_additions_after_an_entry_and_the_later_commands_of_their_keys() {
+        assert_eq!(deferred("SET a 1; SADD tag a; SET b 1; SADD tag b; SCARD tag; GET a"), [1, 3, 4]);
+        assert_eq!(deferred("GET a; SADD one a; EXPIRE one 9; SADD two a; EXPIRE two 9"), [0; 0]);
+    }
+}
