@@ -30,7 +30,7 @@ fn c1_a_planted_bug_leaves_part_of_a_key() {
 
 #[test]
 fn c2_a_planted_bug_loses_an_invalidation() {
-    assert_caught(&[(Mutation::NoDisowning, 1)], Wrong::OldValue);
+    assert_caught(&[(Mutation::NoDisowning, 2)], Wrong::OldValue);
 }
 
 #[test]
