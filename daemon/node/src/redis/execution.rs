@@ -340,7 +340,7 @@ impl<'a> Execution<'a> {
             return Ok(false);
         }
         self.strong_guards.clear();
-        let own = Writes::of_effects(local.iter().map(|(_, effects)| effects.as_slice()));
+        let own = Writes::of_effects(local.iter().flat_map(|(_, effects)| effects));
         let goes_first = |_: &NodeId, commands: &mut Vec<Vec<Bytes>>| path.orders_indexes() && Writes::of_commands(commands) < own;
         let earlier = BTreeMap::from_iter(remote.extract_if(.., goes_first));
         if !earlier.is_empty() {

@@ -8,13 +8,17 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use isochrone_ident::{Key, NodeId};
-use isochrone_redis::Effect;
+use isochrone_redis::{Effect, Entry, Value};
 
 use super::RedisPath;
 use super::execution::BatchShape;
 use crate::options::Mutation;
 
-/// What one home's part of a transaction writes. Parts commit in this order.
+const ENTRY_COMMANDS: [&str; 10] = ["set", "setex", "psetex", "setnx", "getset", "mset", "msetnx", "hset", "hmset", "hsetnx"];
+const INDEX_COMMANDS: [&str; 3] = ["sadd", "zadd", "zincrby"];
+
+/// What one home's part of a transaction writes. Parts commit in this order. An entry is a string or a hash. Reads, removals and deadlines
+/// do not count, so a part that also removes a key from its old tag still commits last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Writes {
     Entries,
@@ -32,22 +36,26 @@ impl Writes {
     }
 
     pub(super) fn of_commands(commands: &[Vec<Bytes>]) -> Self {
-        let indexes = BTreeSet::from_iter(commands.iter().filter(|command| adds_member(command)).filter_map(|command| command.get(1)));
-        let has_entry = commands.iter().filter_map(|command| command.get(1)).any(|key| !indexes.contains(key));
-        Self::new(has_entry, !indexes.is_empty())
+        let has_any = |names: &[&str]| commands.iter().any(|command| is_one_of(command, names));
+        Self::new(has_any(&ENTRY_COMMANDS), has_any(&INDEX_COMMANDS))
     }
 
-    /// `keys` has the effects on each key.
-    pub(super) fn of_effects<'a>(keys: impl Iterator<Item = &'a [Effect]>) -> Self {
-        let adds_member =
-            |effect: &Effect| matches!(effect, Effect::AddMember(_) | Effect::SetScore { .. } | Effect::IncrementScore { .. });
-        let is_index = Vec::from_iter(keys.map(|effects| effects.iter().any(adds_member)));
-        Self::new(is_index.contains(&false), is_index.contains(&true))
+    pub(super) fn of_effects<'a>(effects: impl Iterator<Item = &'a Effect>) -> Self {
+        let mut has_entry = false;
+        let mut has_index = false;
+        for effect in effects {
+            match effect {
+                Effect::Replace(Entry { value: Value::String(_) | Value::Hash(_), .. }) | Effect::SetField { .. } => has_entry = true,
+                Effect::Replace(_) | Effect::AddMember(_) | Effect::SetScore { .. } | Effect::IncrementScore { .. } => has_index = true,
+                _ => {}
+            }
+        }
+        Self::new(has_entry, has_index)
     }
 }
 
-fn adds_member(command: &[Bytes]) -> bool {
-    command.first().is_some_and(|name| ["sadd", "zadd", "zincrby"].iter().any(|adds| name.eq_ignore_ascii_case(adds.as_bytes())))
+fn is_one_of(command: &[Bytes], names: &[&str]) -> bool {
+    command.first().is_some_and(|name| names.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes())))
 }
 
 /// Chooses which commands of a pipeline must wait for the next round. The commands of one round run at their homes concurrently.
@@ -61,7 +69,7 @@ pub(super) struct PipelineRound {
 impl PipelineRound {
     /// Call it for each command, in order. The commands of one key keep their order.
     pub(super) fn defers(&mut self, command: &[Bytes], shape: &BatchShape) -> bool {
-        let adds_member = adds_member(command);
+        let adds_member = is_one_of(command, &INDEX_COMMANDS);
         if (adds_member && self.has_entry) || !self.deferred.is_disjoint(&shape.keys) {
             self.deferred.extend(shape.keys.iter().cloned());
             return true;
@@ -116,8 +124,8 @@ mod tests {
     }
 
     #[test]
-    fn c5_a_part_that_only_adds_to_indexes_commits_last() {
-        let parts = ["HSET entry a 1; EXPIRE entry 9", "SET entry 1; sadd tag entry", "ZADD tag 1 entry; EXPIRE tag 9"];
+    fn c5_a_part_that_adds_to_an_index_and_writes_no_entry_commits_last() {
+        let parts = ["HSET entry a 1; EXPIRE entry 9", "SET entry 1; sadd tag entry", "GET other; SREM old entry; ZADD tag 1 entry"];
         assert_eq!(parts.map(|part| Writes::of_commands(&commands(part))), [Writes::Entries, Writes::Both, Writes::Indexes]);
     }
 
