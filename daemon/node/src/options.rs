@@ -339,6 +339,8 @@ pub enum Mutation {
     IndexBeforeEntry,
     /// C2: a replication stream that has ended keeps its comparison while its last batches finish.
     KeepCatchUp,
+    /// C3: a read keeps the short timeout that its read copy allowed, although the copy has been invalidated.
+    RelyOnLostCopy,
     /// Q16e: the expiry sweep sees only the keys that have been due the longest.
     ExpireOnePage,
 }

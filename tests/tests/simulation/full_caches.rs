@@ -102,7 +102,7 @@ fn c2_a_script_that_has_read_an_outdated_key_does_not_bring_it_back() {
     assert!(old_values(Some(Mutation::EvictDuringEdit)) > 0);
 }
 
-/// Daemon 2 has a slow disk and a slow link, so it lapses again every second. That ends each stream while it compares its cache.
+/// Daemon 2 has a slow disk, so it lapses again every second. That ends each stream while it compares its cache.
 #[test]
 fn c2_a_daemon_that_lapses_again_while_it_catches_up_keeps_receiving() {
     let last_write = |mutation| {
@@ -128,6 +128,38 @@ fn c2_a_daemon_that_lapses_again_while_it_catches_up_keeps_receiving() {
 #[test]
 fn c3_a_planted_bug_makes_a_restart_visible() {
     assert_caught(&[(Mutation::NoHandOver, 15)], Wrong::VisibleRestart);
+}
+
+/// Daemon 0 is the only replica of some keys, and responds slowly after its restart. Meanwhile daemon 1 invalidates the copies that
+/// daemon 2 would fall back on.
+#[test]
+fn c3_a_read_whose_copy_is_invalidated_waits_for_the_restarting_replica() {
+    const SOLO: &str = "[[namespace]]\nname = \"solo\"\nmode = \"eventual\"\nreplicas = 1\n";
+    let failures = |mutation| {
+        play(&Plan { cluster_file: SOLO, ..scripted(mutation) }, async |s| {
+            s.settle(3).await;
+            s.set_delay([0, 2], Duration::from_millis(1));
+            s.set_delay([1, 2], Duration::from_millis(10));
+            pause(10_000).await;
+            let keys = Vec::from_iter((0..30).map(|key| format!("solo/{key}")));
+            join_all(keys.iter().map(|key| s.put(0, key, "old"))).await;
+            for _ in 0..3 {
+                pause(2_000).await;
+                join_all(keys.iter().map(|key| s.value(2, key))).await;
+            }
+            s.stop(0).await;
+            // It stays in its startup while it waits for this connection.
+            lock(&s.shared.net).cut(0, 1, true);
+            s.restart(0, true).await;
+            pause(300).await;
+            s.set_delay([0, 2], Duration::from_millis(200));
+            let reads = join_all(keys.iter().map(|key| s.value(2, key)));
+            let (values, _) = join(reads, join_all(keys.iter().map(|key| s.put(1, key, "new")))).await;
+            values.iter().filter(|value| !["old", "new"].contains(&value.as_str())).count()
+        })
+    };
+    assert_eq!(failures(None), 0);
+    assert!(failures(Some(Mutation::RelyOnLostCopy)) > 0);
 }
 
 /// Daemon 0 takes over from its neighbour 3, and receives another region's writes later than that one.

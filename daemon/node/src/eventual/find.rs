@@ -276,7 +276,9 @@ impl ReadPath {
         if copies && let Some(wait) = self.timeout_with_copy(wanted, &replicas) {
             let result = self.hedged_read(&replicas, wanted, copies, deadline.min(Instant::now() + wait)).await;
             // If the copy was invalidated meanwhile, the replicas get the rest of the time.
-            if result.is_ok() || Instant::now() >= deadline || self.timeout_with_copy(wanted, &replicas).is_some() {
+            let has_copy =
+                self.timeout_with_copy(wanted, &replicas).is_some() || self.local.options.has_planted_bug(Mutation::RelyOnLostCopy);
+            if result.is_ok() || has_copy || Instant::now() >= deadline {
                 return result;
             }
         }

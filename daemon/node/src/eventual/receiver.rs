@@ -142,7 +142,7 @@ impl ReplicationReceiver {
                 _ = changed.changed() => {}
             }
         }
-        // The comparison is no longer polled. If it kept its place in the queue of a lock, the batches would wait for it forever.
+        // Nothing below polls the catch-up. It may hold or await the admission lock, which the remaining batches need.
         if !self.local.options.has_planted_bug(Mutation::KeepCatchUp) {
             catching_up.clear();
         }
