@@ -15,6 +15,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::process::Command;
 
+use isochrone_test_origin::free_address;
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use rustix::fs::OFlags;
@@ -23,7 +24,6 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_w
 use crate::Failure;
 use crate::process::Process;
 use crate::servers::started;
-use crate::single::free_tcp;
 
 /// The body of every GET response.
 const VALUE: [u8; 1 << 10] = [b'f'; 1 << 10];
@@ -56,7 +56,7 @@ pub fn serve(address: SocketAddr, log: Option<&Path>) -> Result<(), Failure> {
 /// # Errors
 /// When it does not start.
 pub(crate) fn start(dir: &Path, has_log: bool) -> Result<(Process, SocketAddr), Failure> {
-    let address = free_tcp()?;
+    let address = free_address();
     let this = std::env::current_exe()?;
     let mut command = Command::new(&this);
     // `bare` does not use `--binary`, but `bench` requires that the binary exists.
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn each_request_gets_a_response() {
-        let address = free_tcp().expect("a port");
+        let address = free_address();
         std::thread::spawn(move || serve(address, None).expect("it serves until the test ends"));
         while TcpStream::connect(address).is_err() {}
         let long = Request::put("/k/", &[b'v'; 1 << 10]);

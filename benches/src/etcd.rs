@@ -7,6 +7,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use isochrone_test_origin::free_address;
 use serde_json::{Value, json};
 
 use crate::Failure;
@@ -16,7 +17,6 @@ use crate::flood::Request;
 use crate::grpc::bytes_field;
 use crate::http_client::{self, HttpConnection};
 use crate::process::Process;
-use crate::single::free_tcp;
 
 /// The timeout for electing a leader.
 const READY_MAX: Duration = Duration::from_secs(60);
@@ -45,7 +45,7 @@ impl Etcd {
     /// # Errors
     /// Fails if etcd cannot be installed, or has no leader within a minute.
     pub fn start(dir: &Path) -> Result<Self, Failure> {
-        let peers = (0..MEMBERS).map(|_| free_tcp()).collect::<Result<Vec<_>, _>>()?;
+        let peers = (0..MEMBERS).map(|_| free_address()).collect::<Vec<_>>();
         Self::start_members(dir, &peers, &peers)
     }
 
@@ -54,7 +54,7 @@ impl Etcd {
     /// # Errors
     /// The same as for [`Etcd::start`].
     pub fn start_apart(dir: &Path, one_way: &[Vec<Duration>]) -> Result<Self, Failure> {
-        let peers = one_way.iter().map(|_| free_tcp()).collect::<Result<Vec<_>, _>>()?;
+        let peers = one_way.iter().map(|_| free_address()).collect::<Vec<_>>();
         let proxies = one_way.iter().map(|_| DelayProxy::bind()).collect::<Result<Vec<_>, _>>()?;
         let advertised: Vec<SocketAddr> = proxies.iter().map(|proxy| proxy.address).collect();
         for ((proxy, peer), delays) in proxies.into_iter().zip(&peers).zip(one_way) {
@@ -86,7 +86,7 @@ impl Etcd {
         let named = advertised.iter().enumerate().map(|(index, peer)| format!("m{index}=http://{peer}"));
         let everybody = named.collect::<Vec<_>>().join(",");
         let start = |index: usize| {
-            let client = free_tcp()?;
+            let client = free_address();
             Ok(Member { process: member(dir, index, [client, peers[index], advertised[index]], &everybody)?, client })
         };
         let members = (0..peers.len()).map(start).collect::<Result<Vec<_>, Failure>>()?;

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use isochrone_test_origin::free_address;
 use serde_json::Value;
 
 use crate::Failure;
@@ -17,7 +18,7 @@ use crate::cluster::{REQUEST_TIMEOUT, Region};
 use crate::http_client::{self, HttpConnection};
 use crate::process::{Process, cpu_time};
 use crate::setup::Setup;
-use crate::single::{self, free_tcp, free_udp};
+use crate::single;
 use crate::table::{Table, time};
 
 const SETTLE_MAX: Duration = Duration::from_secs(300);
@@ -46,7 +47,7 @@ pub struct IdleArgs {
 
 /// Starts daemon `n`, which joins through `seed` if there is one. Returns its peer address too.
 fn start(setup: &Setup, dir: &Path, n: u32, region: String, seed: Option<SocketAddr>) -> Result<(Region, Process, SocketAddr), Failure> {
-    let (own, (http, admin, proxy, peer)) = (dir.join(n.to_string()), (free_tcp()?, free_tcp()?, free_tcp()?, free_udp()?));
+    let (own, (http, admin, proxy, peer)) = (dir.join(n.to_string()), (free_address(), free_address(), free_address(), free_address()));
     single::issue_certificate(setup, &dir.join("ca"), &region, &own)?;
     let join = seed.map(|seed| format!("join = [\"{seed}\"]\n")).unwrap_or_default();
     let node_file = format!(

@@ -10,13 +10,15 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use isochrone_test_origin::free_address;
+
 use crate::flood::Request;
 use crate::memory::{NUMBER, load};
 use crate::process::{self, Process, cpu_time};
 use crate::resp::{Connection, Redis, Sync, command};
 use crate::servers::sample::median;
 use crate::setup::Setup;
-use crate::single::{DaemonSpec, free_tcp};
+use crate::single::DaemonSpec;
 use crate::table::{Table, verdict};
 use crate::{Failure, debian};
 
@@ -69,7 +71,7 @@ struct Server {
 
 impl Server {
     fn isochrone(setup: &Setup, dir: &Path) -> Result<Self, Failure> {
-        let address = free_tcp()?;
+        let address = free_address();
         let tables = format!("\n[redis]\nlisten = \"{address}\"\nbuiltin_databases = true\n\n[store]\nmemory_bytes = \"4GiB\"\n");
         let process = DaemonSpec::with(setup, dir, &tables)?.start()?.daemon;
         let probe = || Connection::open(address)?.round_trip(&command(&[b"EXISTS", b"probe"]));

@@ -1,10 +1,12 @@
 //! The Redis protocol (RESP 2), and a Redis server to compare with. The same client can then drive both stores.
 
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
+
+use isochrone_test_origin::free_address;
 
 use crate::Failure;
 use crate::debian;
@@ -61,7 +63,7 @@ impl Redis {
         let version = debian::ensure("redis-server", installed)?;
         let data = dir.join("redis");
         std::fs::create_dir_all(&data)?;
-        let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+        let address = free_address();
         let (port, folder) = (address.port().to_string(), data.display().to_string());
         let [appends, syncs] = sync.settings();
         let settings = [
@@ -195,7 +197,7 @@ mod tests {
 
     #[test]
     fn replies_are_counted_and_an_error_reply_is_reported() {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("bound");
         std::thread::spawn(move || {
             let (mut stream, _) = listener.accept().expect("a client");

@@ -1,10 +1,12 @@
 //! A single-daemon cluster, started with `isochrone serve`.
 
 use std::fs;
-use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
+
+use isochrone_test_origin::free_address;
 
 use crate::Failure;
 use crate::cluster::is_ready;
@@ -56,7 +58,7 @@ impl DaemonSpec {
         let own = |name: &str| dir.join(name);
         create_authority(setup, &own("ca"))?;
         issue_certificate(setup, &own("ca"), "us-east", &own("node"))?;
-        let (http, admin, peer) = (free_tcp()?, free_tcp()?, free_udp()?);
+        let (http, admin, peer) = (free_address(), free_address(), free_address());
         let config = own("node.toml");
         fs::write(&config, node_file(http, admin, peer) + tables)?;
         Ok(Self { binary: setup.binary.clone(), config, log: own("daemon.log"), http, admin, data: own("data") })
@@ -108,21 +110,6 @@ pub(crate) fn issue_certificate(setup: &Setup, authority: &Path, region: &str, d
 fn certificate(setup: &Setup, command: &mut Command) -> Result<(), Failure> {
     let output = command.output().map_err(|error| format!("cannot start {}: {error}", setup.binary.display()))?;
     if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned().into()) }
-}
-
-/// Finds a free loopback port. A connection is left in TIME_WAIT on it, so that the next call returns a different port.
-///
-/// # Errors
-/// Fails if no port is free.
-pub fn free_tcp() -> Result<SocketAddr, Failure> {
-    let listener = TcpListener::bind("127.0.0.1:0")?;
-    let _client = TcpStream::connect(listener.local_addr()?)?;
-    drop(listener.accept()?);
-    Ok(listener.local_addr()?)
-}
-
-pub(crate) fn free_udp() -> Result<SocketAddr, Failure> {
-    Ok(UdpSocket::bind("127.0.0.1:0")?.local_addr()?)
 }
 
 fn node_file(http: SocketAddr, admin: SocketAddr, peer: SocketAddr) -> String {

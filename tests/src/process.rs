@@ -3,11 +3,9 @@
 use std::fmt::Write as _;
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::ops::Range;
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -16,6 +14,7 @@ use http::{HeaderMap, StatusCode};
 use isochrone_gossip::PeerIdentity;
 use isochrone_gossip::certs::{self, CA_VALIDITY, CertificatePem, LEAF_VALIDITY};
 use isochrone_ident::{ClusterName, NodeId, Region, WallMicros};
+pub use isochrone_test_origin::free_address;
 
 use crate::clients::calls::ApiResponse;
 use crate::clients::request_queue::Attempt;
@@ -173,19 +172,6 @@ pub struct Daemon {
     pub binary: Option<PathBuf>,
     process: Option<Child>,
     disk_mib: Option<u32>,
-}
-
-/// Returns a loopback address that is free for both TCP and UDP, because a proxy listens on both.
-///
-/// The port is below Linux's ephemeral range, so the kernel does not assign it to another socket before a daemon binds it, or during a
-/// restart. Each test process starts at another port.
-#[must_use]
-pub fn free_address() -> SocketAddr {
-    const PORTS: Range<u32> = 12_000..32_000;
-    static USED: AtomicU32 = AtomicU32::new(0);
-    let offset = || std::process::id().wrapping_mul(7919).wrapping_add(USED.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u32;
-    let mut addresses = PORTS.map(|_| SocketAddr::from(([127, 0, 0, 1], (PORTS.start + offset()) as u16)));
-    addresses.find(|address| TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()).expect("a free port")
 }
 
 impl Daemon {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use isochrone_auth::signed_url::{SigningKey, sign};
-use isochrone_test_origin::TokenIssuer;
+use isochrone_test_origin::{TokenIssuer, free_address};
 use serde_json::json;
 
 use super::ProxyArgs;
@@ -20,7 +20,6 @@ use crate::servers::server::{Endpoint, Server};
 use crate::servers::targets::Bound;
 use crate::servers::wrk::Replay;
 use crate::setup::Setup;
-use crate::single::free_tcp;
 use crate::table::Table;
 
 const URLS: usize = 1000;
@@ -40,7 +39,7 @@ fn requests(site: &str, issuer: &TokenIssuer) -> Vec<String> {
 }
 
 pub(super) fn measure(setup: &Setup, dir: &Path, args: &ProxyArgs) -> Result<Table, Failure> {
-    let (dir, issuer, address) = (dir.join("access"), TokenIssuer::new(1), free_tcp()?);
+    let (dir, issuer, address) = (dir.join("access"), TokenIssuer::new(1), free_address());
     let origin = Origin::with_page(&dir, &format!("if ($uri = /jwks) {{ return 200 '{}'; }}", issuer.jwks()))?;
     let upstream = format!("http://{}", origin.at.address);
     let access = [

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use isochrone_test_origin::free_address;
 use rustls::client::Resumption;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -23,7 +24,6 @@ use crate::servers::process_tree;
 use crate::servers::sample::{Figure, LoadResult, Sample, median, ratio};
 use crate::servers::targets::Bound;
 use crate::setup::Setup;
-use crate::single::free_tcp;
 use crate::table::Table;
 
 const HOST: &str = "site.example";
@@ -87,7 +87,7 @@ fn compare(
         .args("req -x509 -nodes -subj /CN=site -keyout site.key -out site.crt -addext basicConstraints=CA:FALSE".split(' '));
     openssl.args(["-addext", &format!("subjectAltName=DNS:{HOST}"), "-newkey"]).args(key);
     crate::process::output(&mut openssl, &dir.join("openssl.log"), Duration::from_secs(60))?;
-    let [ours, theirs] = [free_tcp()?, free_tcp()?];
+    let [ours, theirs] = [free_address(), free_address()];
     let daemon =
         start_daemon(setup, dir, &format!("listen = '{ours}'\nto = 'http://{to}'\ntls = {{ cert = 'site.crt', key = 'site.key' }}"), None)?;
     let server = format!(
@@ -104,7 +104,7 @@ fn compare(
 
 /// The time from the start of the process until it is ready and has served the last name. The files are in the page cache.
 fn start_with_many(setup: &Setup, dir: &Path, to: SocketAddr) -> Result<Duration, Failure> {
-    let (sites, address, last) = (dir.join("sites"), free_tcp()?, format!("{CERTIFICATES}.example"));
+    let (sites, address, last) = (dir.join("sites"), free_address(), format!("{CERTIFICATES}.example"));
     fs::create_dir_all(&sites)?;
     for name in (1..=CERTIFICATES).map(|number| format!("{number}.example")) {
         let made = rcgen::generate_simple_self_signed([name.clone()])?;

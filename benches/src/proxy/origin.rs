@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use isochrone_test_origin::free_address;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
@@ -18,7 +19,6 @@ use crate::http_client::{self, HttpConnection};
 use crate::process::Process;
 use crate::servers::server::Endpoint;
 use crate::servers::started;
-use crate::single::free_tcp;
 
 /// The files that are served, by name and size.
 const FILES: [(&str, u64); 6] = [("1k", 1 << 10), ("8k", 8 << 10), ("64k", 64 << 10), ("1m", 1 << 20), ("7m", 7 << 20), ("32m", 32 << 20)];
@@ -58,7 +58,7 @@ impl Origin {
         fs::create_dir_all(dir.join("files"))?;
         files.iter().try_for_each(|(name, size)| fs::write(dir.join("files").join(name), vec![b'f'; *size as usize]))?;
         fs::write(dir.join("files/html"), html())?;
-        let address = free_tcp()?;
+        let address = free_address();
         fs::write(dir.join("nginx.conf"), configuration(address, locations))?;
         let mut command = program("nginx");
         command.arg("-p").arg(&dir).args(["-c", "nginx.conf", "-e", "stderr"]).args(user_args());

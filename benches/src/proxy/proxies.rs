@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use isochrone_test_origin::free_address;
+
 use super::origin::{Origin, user_args};
 use crate::Failure;
 use crate::debian::{ensure, program, version};
@@ -13,7 +15,7 @@ use crate::process::Process;
 use crate::servers::server::{Endpoint, Server};
 use crate::servers::started;
 use crate::setup::Setup;
-use crate::single::{DaemonSpec, free_tcp};
+use crate::single::DaemonSpec;
 
 const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
 /// `-j none` keeps Varnish from switching users, so its directory can have any owner. With the default `nuke_limit`, a full cache
@@ -60,7 +62,7 @@ pub(super) fn start_isochrone(setup: &Setup, dir: &Path, to: SocketAddr, memory_
     let own = dir.join(format!("isochrone-{}", to.port()));
     fs::create_dir_all(&own)?;
     crate::servers::certificate(&own)?;
-    let [plain, tls] = [free_tcp()?, free_tcp()?];
+    let [plain, tls] = [free_address(), free_address()];
     let settings = format!(
         "listen = \"{tls}\"\nplain_listen = \"{plain}\"\nto = \"http://{to}\"\nhttp3 = false\nmemory_bytes = \"{memory_mib}MiB\"\n\
          tls = {{ cert = \"bench.crt\", key = \"bench.key\" }}\n"
@@ -97,7 +99,7 @@ pub(super) fn start_nginx(dir: &Path, to: SocketAddr, servers: &str, address: So
 }
 
 fn nginx(dir: &Path, to: SocketAddr) -> Result<Proxy, Failure> {
-    let [plain, http2, tls] = [free_tcp()?, free_tcp()?, free_tcp()?];
+    let [plain, http2, tls] = [free_address(), free_address(), free_address()];
     let process = start_nginx(&dir.join("nginx"), to, &servers([plain, http2, tls]), plain)?;
     let at = |address| Endpoint { pid: process.pid(), address };
     Ok(Proxy { server: Server::NginxCache, plain: at(plain), tls: Some(at(tls)), http2: Some(at(http2)), _process: process })
@@ -149,7 +151,7 @@ fn servers([plain, http2, tls]: [SocketAddr; 3]) -> String {
 
 pub(super) fn varnish(dir: &Path, to: SocketAddr, memory_mib: u64) -> Result<Proxy, Failure> {
     ensure("varnish", || version("varnishd", "-V"))?;
-    let address = free_tcp()?;
+    let address = free_address();
     let file = dir.join("varnish.vcl");
     fs::write(&file, format!("vcl 4.1;\nbackend origin {{ .host = \"{}\"; .port = \"{}\"; }}\n", to.ip(), to.port()))?;
     let mut command = program("varnishd");

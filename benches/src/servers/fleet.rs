@@ -4,6 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use isochrone_test_origin::free_address;
+
 use super::nginx::Nginx;
 use super::server::{Endpoint, KvStore, Server, Site};
 use super::start::{Settings, started};
@@ -14,7 +16,7 @@ use crate::http_client::{self, HttpConnection};
 use crate::process::{Process, Scratch, output};
 use crate::resp::{Redis, Sync};
 use crate::setup::Setup;
-use crate::single::{DaemonSpec, free_tcp};
+use crate::single::DaemonSpec;
 use crate::{Failure, bare};
 
 /// The files that are served, by name and size.
@@ -135,7 +137,7 @@ impl Fleet {
 
     fn memcached(&mut self, dir: &Path) -> Result<(), Failure> {
         let version = ensure("memcached", || version("memcached", "-V"))?;
-        let address = free_tcp()?;
+        let address = free_address();
         let threads = std::thread::available_parallelism().map_or(1, usize::from).to_string();
         let mut command = program("memcached");
         // As root, memcached requires a user to switch to.

@@ -4,11 +4,12 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 
+use isochrone_test_origin::free_address;
+
 use super::start::{Settings, started};
 use crate::Failure;
 use crate::debian::{ensure, program, version};
 use crate::process::Process;
-use crate::single::free_tcp;
 
 /// A running nginx. It is stopped on drop.
 #[derive(Debug)]
@@ -30,7 +31,7 @@ impl Nginx {
     /// short value. Installs the Debian package if nginx is missing.
     pub(super) fn start(dir: &Path, small_value: &str) -> Result<Self, Failure> {
         let version = ensure("nginx", || version("nginx", "-v"))?;
-        let [plain, http2, tls, cache] = [free_tcp()?, free_tcp()?, free_tcp()?, free_tcp()?];
+        let [plain, http2, tls, cache] = [free_address(), free_address(), free_address(), free_address()];
         let text = configuration([plain, http2, tls, cache], small_value);
         fs::create_dir_all(dir.join("nginx"))?;
         fs::write(dir.join("nginx.conf"), &text)?;

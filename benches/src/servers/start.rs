@@ -44,14 +44,13 @@ pub(crate) fn started(command: &mut Command, log: &Path, address: SocketAddr) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::single::free_tcp;
 
     #[test]
     fn a_server_that_exits_is_reported_with_its_log_tail() {
         let dir = tempfile::tempdir().expect("a folder");
         let mut command = Command::new("/bin/sh");
         command.args(["-c", "echo no such setting >&2; exit 1"]);
-        let failure = started(&mut command, &dir.path().join("log"), free_tcp().expect("a port")).expect_err("it ended");
+        let failure = started(&mut command, &dir.path().join("log"), isochrone_test_origin::free_address()).expect_err("it ended");
         assert!(failure.to_string().contains("no such setting"), "{failure}");
     }
 }

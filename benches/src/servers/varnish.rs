@@ -4,11 +4,12 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 
+use isochrone_test_origin::free_address;
+
 use super::start::{Settings, started};
 use crate::Failure;
 use crate::debian::{ensure, program, version};
 use crate::process::{Process, Scratch};
-use crate::single::free_tcp;
 
 /// `-j none` keeps Varnish from switching users, so its directory can have any owner. The shared-memory log is small enough for a
 /// container.
@@ -29,7 +30,7 @@ impl Varnish {
     /// Starts Varnish in front of `origin`, with its configuration and log in `dir`. Installs the Debian package if Varnish is missing.
     pub(super) fn start(dir: &Path, origin: SocketAddr) -> Result<Self, Failure> {
         let version = ensure("varnish", || version("varnishd", "-V"))?;
-        let address = free_tcp()?;
+        let address = free_address();
         let (text, file) = (configuration(origin), dir.join("varnish.vcl"));
         fs::write(&file, &text)?;
         // Its log is a memory-mapped file. On a disk, the kernel would constantly write it back.

@@ -1,12 +1,13 @@
 //! M15. Real daemons on loopback that are set up with `init`, `join` and `join-token` only.
 
 use std::fs::{self, File};
-use std::net::{TcpListener, UdpSocket};
+use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use isochrone_test_origin::free_address;
 use serde_json::Value;
 
 const IP: &str = "127.0.0.1";
@@ -15,21 +16,13 @@ const IP: &str = "127.0.0.1";
 struct Machine {
     root: tempfile::TempDir,
     ports: [u16; 3],
-    /// Keeps the ports from other tests until they are needed.
-    reserved: Vec<(TcpListener, UdpSocket)>,
     daemon: Option<Child>,
 }
 
 impl Machine {
     fn new() -> Self {
-        let reserve = |_| {
-            let tcp = TcpListener::bind((IP, 0)).ok()?;
-            let udp = UdpSocket::bind(tcp.local_addr().ok()?).ok()?;
-            Some((tcp, udp))
-        };
-        let reserved: Vec<_> = (0..100).filter_map(reserve).take(3).collect();
-        let ports = [0, 1, 2].map(|index| reserved[index].0.local_addr().expect("bound").port());
-        Self { root: tempfile::tempdir().expect("a directory"), ports, reserved, daemon: None }
+        let ports = [(); 3].map(|()| free_address().port());
+        Self { root: tempfile::tempdir().expect("a directory"), ports, daemon: None }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -53,8 +46,7 @@ impl Machine {
         self.command(line).output().expect("started")
     }
 
-    fn set_up(&mut self, line: &str) -> Output {
-        self.reserved.clear();
+    fn set_up(&self, line: &str) -> Output {
         let [peer, http, admin] = self.ports;
         self.run(&format!(
             "{line} --dir etc --data-dir data --listen {IP} --peer-port {peer} --http-port {http} --admin-port {admin} -o json"
@@ -86,7 +78,7 @@ impl Machine {
         ["etc", "data"].iter().flat_map(|dir| fs::read_dir(self.path(dir))).flatten().count()
     }
 
-    fn assert_join_fails(&mut self, token: &str, code: i32, reason: &str) {
+    fn assert_join_fails(&self, token: &str, code: i32, reason: &str) {
         assert_failure(&self.set_up(&format!("join {token} --region eu-west")), code, reason);
         assert_eq!(self.file_count(), 0, "{reason}");
     }
@@ -179,7 +171,7 @@ fn m15_three_machines_form_a_cluster_with_one_command_each() {
 #[test]
 fn m15_a_token_that_is_tampered_with_replaced_expired_or_revoked_is_refused() {
     let (mut first, token) = first_machine();
-    let mut joiner = Machine::new();
+    let joiner = Machine::new();
     joiner.assert_join_fails(&tampered(&token, 3), 1, "the join token is wrong");
     joiner.assert_join_fails(&tampered(&token, 2), 1, "the token was not sent");
     joiner.assert_join_fails(&token[..token.len() / 2], 2, "invalid join token");
@@ -213,7 +205,7 @@ fn m15_a_token_that_is_tampered_with_replaced_expired_or_revoked_is_refused() {
 
 #[test]
 fn a_failed_init_leaves_no_files_and_keeps_existing_data() {
-    let mut machine = Machine::new();
+    let machine = Machine::new();
     assert_failure(&machine.set_up("init --region us-east --token-ttl 31d"), 1, "30 days");
     assert_eq!(machine.file_count(), 0);
     let taken = TcpListener::bind((IP, machine.ports[2])).expect("bound");

@@ -38,7 +38,7 @@ async fn three_daemons_find_each_other_through_one_seed() {
 #[tokio::test]
 async fn a_seed_that_starts_later_is_found() {
     let ca = authority();
-    let port = std::net::UdpSocket::bind("127.0.0.1:0").expect("binds").local_addr().expect("bound").port();
+    let port = isochrone_test_origin::free_address().port();
     let b = real(&ca, 2, &[format!("localhost:{port}")]).await;
     tokio::time::sleep(SECOND / 2).await;
     let mut options = options(&ca, 1, &[]);

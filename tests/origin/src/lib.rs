@@ -10,10 +10,12 @@
 
 mod issuer;
 mod origin;
+mod ports;
 mod reply;
 mod request;
 
 pub use issuer::TokenIssuer;
 pub use origin::Origin;
+pub use ports::free_address;
 pub use reply::Reply;
 pub use request::{OriginRequest, read_request};

@@ -3,12 +3,11 @@
 #[path = "../cluster/backup/support.rs"]
 mod support;
 
-use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use tests::clients::request_queue::Attempt;
-use tests::process::{ask, until};
+use tests::process::{ask, free_address, until};
 
 use crate::support::{command, ends, lone, read, samples, write_samples};
 
@@ -25,7 +24,7 @@ impl Drop for BucketServer {
 #[test]
 fn backups_to_a_bucket_can_be_restored() {
     let (dir, old, new) = (tempfile::tempdir().expect("a directory"), lone(), lone());
-    let address = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a free port");
+    let address = free_address();
     std::fs::create_dir_all(dir.path().join("disk/vault")).expect("a bucket");
     let mut minio = Command::new("minio");
     minio.current_dir(&dir).args(["server", "disk", "--certs-dir", "certs", "--address", &address.to_string()]).stdout(Stdio::null());

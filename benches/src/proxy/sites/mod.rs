@@ -16,6 +16,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
+use isochrone_test_origin::free_address;
 
 pub(super) use self::requests::BROWSER_HEADERS;
 use self::scenario::{Scale, Scenario};
@@ -31,7 +32,6 @@ use crate::servers::server::{Endpoint, Server};
 use crate::servers::targets::Bound;
 use crate::servers::wrk::Replay;
 use crate::setup::Setup;
-use crate::single::free_tcp;
 use crate::table::Table;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -128,7 +128,7 @@ fn measure_scenario(setup: &Setup, scenario: Scenario, args: &ProxyArgs) -> Resu
 }
 
 fn start(setup: &Setup, dir: &Path, server: Server, site: (Scenario, Scale), origin: &Origin) -> Result<(Process, Endpoint), Failure> {
-    let ((scenario, scale), address, upstream) = (site, free_tcp()?, origin.at.address);
+    let ((scenario, scale), address, upstream) = (site, free_address(), origin.at.address);
     let process = if server == Server::Isochrone {
         start_daemon(setup, dir, &config::node_settings(scenario, address), Some(&config::cluster_file(scenario, scale, upstream)))?
     } else {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use isochrone_test_origin::free_address;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -21,7 +22,6 @@ use super::proxies::start_daemon;
 use crate::Failure;
 use crate::process::{peak_bytes, reset_peak_bytes, resident_bytes};
 use crate::setup::Setup;
-use crate::single::free_tcp;
 use crate::table::{Table, bytes, verdict};
 
 const BUDGET_BYTES: u64 = 64 << 20;
@@ -93,7 +93,7 @@ fn connection_bytes(idle: u64, peak: u64, clients: u32) -> u64 {
 /// Returns the daemon's idle and peak resident memory in bytes, and how the clients fared.
 fn run(setup: &Setup, protocol: Protocol, file: (&'static str, u64), args: &ProxyArgs) -> Result<(u64, u64, Outcome), Failure> {
     let scratch = setup.scratch()?;
-    let (origin, address) = (Origin::start(scratch.path())?, free_tcp()?);
+    let (origin, address) = (Origin::start(scratch.path())?, free_address());
     let identity = rcgen::generate_simple_self_signed([client::HOST.to_owned()])?;
     std::fs::write(scratch.path().join("site.crt"), identity.cert.pem())?;
     std::fs::write(scratch.path().join("site.key"), identity.signing_key.serialize_pem())?;

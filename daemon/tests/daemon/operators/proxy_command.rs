@@ -1,11 +1,11 @@
 //! `isochrone proxy` with a preset, a file and a data directory.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Child, Stdio};
 
-use isochrone_test_origin::{Origin, Reply};
+use isochrone_test_origin::{Origin, Reply, free_address};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::runtime::Runtime;
 
@@ -37,10 +37,6 @@ impl Drop for Running {
     }
 }
 
-fn free_addresses() -> [SocketAddr; 2] {
-    [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port")).map(|listener| listener.local_addr().expect("bound"))
-}
-
 fn get(proxy: SocketAddr, target: &str) -> String {
     let (mut stream, mut response) = (TcpStream::connect(proxy).expect("connects"), String::new());
     stream.set_read_timeout(Some(TIMEOUT)).expect("set");
@@ -51,7 +47,8 @@ fn get(proxy: SocketAddr, target: &str) -> String {
 
 #[test]
 fn the_preset_the_cache_and_later_changes_survive_a_restart_with_only_the_data_directory() {
-    let (runtime, dir, [proxy, admin]) = (Runtime::new().expect("a runtime"), tempfile::tempdir().expect("a directory"), free_addresses());
+    let (runtime, dir, [proxy, admin]) =
+        (Runtime::new().expect("a runtime"), tempfile::tempdir().expect("a directory"), [free_address(), free_address()]);
     let [blog, other] = ["blog", "other"].map(|name| runtime.block_on(Origin::start(move |_| Reply::page(name))));
     let common = format!("--data-dir state --listen {proxy} --admin-listen {admin}");
     let running = Running::start(dir.path(), &format!("--to {} --preset wordpress {common}", blog.url()));
@@ -78,7 +75,7 @@ fn the_preset_the_cache_and_later_changes_survive_a_restart_with_only_the_data_d
 
 #[test]
 fn a_file_is_applied_at_each_start() {
-    let (dir, [proxy, admin]) = (tempfile::tempdir().expect("a directory"), free_addresses());
+    let (dir, [proxy, admin]) = (tempfile::tempdir().expect("a directory"), [free_address(), free_address()]);
     for (status, file) in [(403, "sites.toml"), (410, "--config sites.toml")] {
         let text = format!("[[origin]]\nhosts = 'blog.example'\nupstreams = 'http://{admin}'\nrespond = {status}\n");
         std::fs::write(dir.path().join("sites.toml"), text).expect("written");
