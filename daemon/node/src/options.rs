@@ -343,6 +343,8 @@ pub enum Mutation {
     RelyOnLostCopy,
     /// Q16e: the expiry sweep sees only the keys that have been due the longest.
     ExpireOnePage,
+    /// R3: a read ignores this daemon's last write as soon as its home misses some heartbeats.
+    ReadPastSilentHome,
 }
 
 impl NodeOptions {

@@ -130,6 +130,35 @@ fn c3_a_planted_bug_makes_a_restart_visible() {
     assert_caught(&[(Mutation::NoHandOver, 15)], Wrong::VisibleRestart);
 }
 
+/// Daemon 2 has no replica of some keys. Their home acknowledges its writes, and is partitioned before the other replica has them.
+#[test]
+fn r3_a_read_waits_for_the_write_at_a_silent_home_until_that_is_declared_dead() {
+    let old_values = |mutation, partition_ms: u64| {
+        play(&Plan { cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async move |s| {
+            s.settle_with_slots().await;
+            s.set_delay([0, 2], Duration::from_millis(1));
+            pause(10_000).await;
+            let keys = Vec::from_iter((0..30).map(|key| format!("key{key}")));
+            join_all(keys.iter().map(async |key| send(&s, 2, PAIR, &format!("SET {key} old")).await)).await;
+            pause(2_000).await;
+            lock(&s.shared.net).cut(0, 1, true);
+            join_all(keys.iter().map(async |key| send(&s, 2, PAIR, &format!("SET {key} new")).await)).await;
+            s.cut(0, true);
+            pause(1_300).await;
+            let heal = async {
+                pause(partition_ms - 1_300).await;
+                s.cut(0, false);
+            };
+            let (values, ()) = join(join_all(keys.iter().map(async |key| send(&s, 2, PAIR, &format!("GET {key}")).await)), heal).await;
+            assert!(values.iter().all(|value| ["old", "new"].contains(&value.as_str())), "{values:?}");
+            values.iter().filter(|value| *value == "old").count()
+        })
+    };
+    assert_eq!(old_values(None, 2_000), 0);
+    assert!(old_values(Some(Mutation::ReadPastSilentHome), 2_000) > 0);
+    assert!(old_values(None, 20_000) > 0, "a partition does not fail the reads");
+}
+
 /// Daemon 0 is the only replica of some keys, and responds slowly after its restart. Meanwhile daemon 1 invalidates the copies that
 /// daemon 2 would fall back on.
 #[test]

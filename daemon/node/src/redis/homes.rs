@@ -3,6 +3,7 @@
 use std::sync::Mutex;
 
 use isochrone_config::NamespaceSpec;
+use isochrone_gossip::{LinkState, Liveness, Peer};
 use isochrone_ident::{Hlc, NodeId, SLOTS, Slot, lock};
 use isochrone_replica::Session;
 
@@ -93,10 +94,19 @@ impl RedisPath {
         view.placement.eventual.read_set(slot).take(spec.replicas.into()).any(|node| self.is_in_region(view, node))
     }
 
-    /// The session with which a read copy or another replica shows what this daemon has written to the slot.
+    /// Whether a daemon that does not respond may only have stalled.
+    fn may_return(&self, node: NodeId) -> bool {
+        let is_up = |peer: &Peer| matches!(peer.liveness, Liveness::Alive | Liveness::Suspect);
+        !self.local.options.has_planted_bug(Mutation::ReadPastSilentHome) && self.local.mesh.peers().get(node).is_some_and(is_up)
+    }
+
+    /// The session with which a read copy or another replica shows what this daemon has written to the slot. Reads stop waiting for those
+    /// writes once their home is declared dead.
     pub(super) fn session_for(&self, slot: Slot) -> Session {
         let mut session = Session::default();
-        if let Some((home, clock)) = self.state.recent_writes.last(slot).filter(|(home, _)| self.is_reachable(*home)) {
+        if let Some((home, clock)) = self.state.recent_writes.last(slot)
+            && (self.is_reachable(home) || self.may_return(home))
+        {
             session.note(home, clock);
             session.prune(self.watermarks.stable());
         }
@@ -104,6 +114,6 @@ impl RedisPath {
     }
 }
 
-fn is_responsive(peer: &isochrone_gossip::Peer) -> bool {
-    peer.link.state != isochrone_gossip::LinkState::Silent
+fn is_responsive(peer: &Peer) -> bool {
+    peer.link.state != LinkState::Silent
 }

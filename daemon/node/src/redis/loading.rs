@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use isochrone_command::Refusal;
 use isochrone_ident::{Key, Kind, NodeId, Slot};
 use isochrone_replica::Session;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::execution::{Executed, Execution};
 use super::home_locks::{HomeLocks, LockOptions, LockedKeys};
@@ -19,6 +20,8 @@ use crate::options::Mutation;
 
 /// How many keys are fetched from other daemons at a time.
 const CONCURRENT_LOADS: usize = 64;
+/// The pause before a read is retried, while only a stalled home has this daemon's last write (R3).
+const SESSION_RETRY: Duration = Duration::from_millis(100);
 
 impl<'a> KeyRouter<'a> {
     /// Reads a key without locking it.
@@ -38,14 +41,14 @@ impl<'a> KeyRouter<'a> {
     ) -> Result<LoadedKey<'a>, Refusal> {
         let LoadedKey { spec, slot, .. } = loaded;
         let key = loaded.key.clone();
-        let session = path.session_for(slot);
+        let session = Session::default();
         let wanted = KeyLookup { spec, slot, ns: &spec.name, kind: Kind::Value, key: &key, session: &session, deadline };
         match place {
             KeyPlace::Local => return path.load_local(&mut loaded).map(|()| loaded),
             KeyPlace::Strong => return path.load_strong(&mut loaded, deadline).await.map(|()| loaded),
             // Only the home is certain to have what the region's other daemons have written.
             KeyPlace::Remote(home) if is_exact || path.reads_at_home(self.view, spec, slot) => {
-                let request = KeyLookup { session: &Session::default(), ..wanted }.request(None);
+                let request = wanted.request(None);
                 let response = path.reads.read_from_replica(home, request, deadline.min(Instant::now() + path.local.options.read_deadline));
                 if let Some(response) = response.await.ok().filter(|response| wanted.is_fresh_enough(response.age_ms)) {
                     path.load_record(&mut loaded, response.record);
@@ -54,7 +57,14 @@ impl<'a> KeyRouter<'a> {
             }
             KeyPlace::Remote(_) | KeyPlace::Unreachable => {}
         }
-        path.load_record(&mut loaded, path.reads.find(self.view, &wanted).await?.record);
+        let found = loop {
+            let session = path.session_for(slot);
+            match path.reads.find(self.view, &KeyLookup { session: &session, ..wanted }).await {
+                Err(Refusal::SessionNotCaughtUp { .. }) if Instant::now() + SESSION_RETRY < deadline => sleep(SESSION_RETRY).await,
+                found => break found?,
+            }
+        };
+        path.load_record(&mut loaded, found.record);
         Ok(loaded)
     }
 }
