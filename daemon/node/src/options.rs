@@ -345,6 +345,8 @@ pub enum Mutation {
     ExpireOnePage,
     /// R3: a read ignores this daemon's last write as soon as its home misses some heartbeats.
     ReadPastSilentHome,
+    /// C2: after a start with a fast clock, revalidation waits for the peers' writes up to the present.
+    AwaitPresent,
 }
 
 impl NodeOptions {

@@ -55,6 +55,26 @@ fn c2_a_region_that_was_away_for_longer_than_the_log_lasts_serves_no_old_value()
     assert_eq!([None, Some(Mutation::NoRevalidation)].map(served), [0, 2]);
 }
 
+/// The stable time stands still until a crashed daemon has revalidated its cache, so until then no tombstone is collected.
+#[test]
+fn c2_a_daemon_that_restarts_with_a_fast_clock_revalidates_once_that_is_corrected() {
+    let records = |mutation| {
+        play(&Plan { cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
+            s.settle(3).await;
+            pause(3_000).await;
+            s.set_clock(1, 3_600_000);
+            s.restart(1, true).await;
+            pause(5_000).await;
+            s.set_clock(1, 0);
+            send(&s, 0, DATA, "SET key value").await;
+            send(&s, 0, DATA, "DEL key").await;
+            pause(20_000).await;
+            s.at(0, async |node, _| node.store().stats().keys).await
+        })
+    };
+    assert_eq!([None, Some(Mutation::AwaitPresent)].map(records), [0, 1]);
+}
+
 /// Daemon 3 runs scripts on hashes of its neighbour 0 without a pause, while that one learns that the hashes are outdated.
 #[test]
 fn c2_a_script_that_has_read_an_outdated_key_does_not_bring_it_back() {

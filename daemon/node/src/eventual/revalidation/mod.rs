@@ -123,20 +123,26 @@ impl Revalidation {
     /// Runs the scheduled comparisons. Runs forever.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut backoff = self.local.options.resend_pauses();
+        let mut backlog_end = self.started;
         loop {
             if !self.is_pending() {
                 backoff.reset();
                 self.scheduled.notified().await;
             }
+            if self.local.options.has_planted_bug(Mutation::AwaitPresent) {
+                backlog_end = self.started;
+            }
+            // The clock may have been ahead at the start. The lower time is kept, because no watermark ever reaches the present.
+            backlog_end = backlog_end.min(Hlc::at(self.local.now()));
             let pending = lock(&self.progress).pending.clone();
-            stream::iter(pending).for_each_concurrent(CONCURRENT_PEERS, |(peer, since)| self.run_scheduled(peer, since)).await;
+            stream::iter(pending).for_each_concurrent(CONCURRENT_PEERS, |(peer, since)| self.run_scheduled(peer, since, backlog_end)).await;
             tokio::time::sleep(backoff.next_pause()).await;
         }
     }
 
-    async fn run_scheduled(self: &Arc<Self>, peer: NodeId, since: Hlc) {
+    async fn run_scheduled(self: &Arc<Self>, peer: NodeId, since: Hlc, backlog_end: Hlc) {
         // The peer's backlog comes first, or all of it would be pulled too.
-        if self.received_from(peer) < self.started.min(Hlc::at(self.local.now())) {
+        if self.received_from(peer) < backlog_end {
             self.watermarks.request_heartbeats(peer);
             return;
         }
