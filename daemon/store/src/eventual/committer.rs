@@ -391,6 +391,7 @@ impl EventualCommitter {
 
     /// Reopens the tables after redb started to reject reads. A running checkpoint hits the same error, and reopens them itself.
     async fn reopen_tables(&mut self) -> Result<(), StorageFailure> {
+        self.wal.suspend_throttling();
         while self.checkpoints.is_in_progress() && !self.checkpoints.is_waiting_for_space() {
             self.checkpoints.progress().await.map_err(StorageFailure::Fatal)?;
         }
@@ -538,6 +539,7 @@ impl EventualCommitter {
         if self.checkpoints.is_waiting_for_space() {
             return Err(StorageFailure::Full("no disk space for a checkpoint".to_owned()));
         }
+        self.wal.suspend_throttling();
         let made = if self.checkpoints.is_in_progress() { self.checkpoints.progress().await } else { self.rotate(None) };
         made.map_err(StorageFailure::Fatal)
     }

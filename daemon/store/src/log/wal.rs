@@ -180,11 +180,17 @@ impl WriteAheadLog {
         self.is_overdue[0] = bytes >= bytes_max / 2;
     }
 
-    /// Disables throttling for good.
-    pub(crate) fn disable_throttling(&mut self) {
-        if let Some(tables) = self.tables.take() {
+    /// Suspends throttling until the next frame is written. Call it before waiting for a checkpoint.
+    pub(crate) fn suspend_throttling(&self) {
+        if let Some(tables) = &self.tables {
             tables.set_throttled(false);
         }
+    }
+
+    /// Disables throttling for good.
+    pub(crate) fn disable_throttling(&mut self) {
+        self.suspend_throttling();
+        self.tables = None;
     }
 
     /// The current segment's size in bytes.

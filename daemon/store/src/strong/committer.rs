@@ -207,6 +207,7 @@ impl StrongCommitter {
         if !self.checkpoints.is_in_progress() {
             return Ok(self.rotate()?);
         }
+        self.wal.suspend_throttling();
         self.checkpoints.progress().await?;
         if self.checkpoints.is_waiting_for_space() && self.shared.queue.is_closed() { Err(CommitterStop::Closed) } else { Ok(()) }
     }

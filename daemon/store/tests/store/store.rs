@@ -366,6 +366,25 @@ fn a_set_too_large_for_the_wal_is_checkpointed_directly_or_not_at_all() {
     });
 }
 
+/// A throttled checkpoint syncs and pauses after every 128 KiB. Otherwise it syncs after every MiB.
+#[test]
+fn a_checkpoint_is_not_throttled_while_a_write_waits_for_it() {
+    run(async {
+        let folder = tempfile::tempdir().expect("a folder");
+        let sizes = StoreOptions { disk_bytes_max: 1 << 30, evictable_bytes_max: 1 << 20, ..World::default().options() };
+        let store =
+            Store::open(Medium::File(folder.path().join("store")), StoreOptions { driver: Driver::Thread, ..sizes }).expect("opens");
+        store.commit(put("small", 1, "v")).await.expect("commits");
+        let mut too_large_for_the_wal = put("first", 1, "v");
+        too_large_for_the_wal.entries.extend((0..1200).flat_map(|number| put(&format!("k{number}"), 1, vec![7; 30_000]).entries));
+        store.commit(too_large_for_the_wal).await.expect("commits");
+        store.commit(put("small", 2, "w")).await.expect("commits");
+        let syncs = store.stats().syncs;
+        assert!(syncs < 100, "{syncs} syncs for 36 MB");
+        store.close().await;
+    });
+}
+
 #[test]
 fn writes_resume_after_a_full_disk_under_continuous_load() {
     run(async {
