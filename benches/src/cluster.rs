@@ -39,6 +39,8 @@ pub struct Region {
     pub admin: SocketAddr,
     /// The address of its proxy listener.
     pub proxy: Option<SocketAddr>,
+    /// The address of its Redis listener.
+    pub redis: Option<SocketAddr>,
     /// Its process id.
     pub pid: u32,
     /// Its directory, which has its `node.toml`.
@@ -73,6 +75,7 @@ struct RegionLine {
     http: String,
     admin: String,
     proxy: Option<String>,
+    redis: Option<String>,
     pid: u32,
     data: PathBuf,
 }
@@ -311,13 +314,14 @@ fn parse_ready_line(line: &str) -> Result<(Vec<Region>, OneWayMs), Failure> {
     let regions = line.regions.into_iter().map(|region| {
         let (http, admin) = (address(&region.http)?, address(&region.admin)?);
         let proxy = region.proxy.as_deref().map(address).transpose()?;
-        Ok(Region { name: region.region, http, admin, proxy, pid: region.pid, data: region.data })
+        let redis = region.redis.as_deref().map(address).transpose()?;
+        Ok(Region { name: region.region, http, admin, proxy, redis, pid: region.pid, data: region.data })
     });
     Ok((regions.collect::<Result<_, Failure>>()?, line.one_way_ms))
 }
 
 fn address(url: &str) -> Result<SocketAddr, Failure> {
-    let rest = url.strip_prefix("http://").ok_or_else(|| format!("{url} is not an http URL"))?;
+    let (_, rest) = url.split_once("://").ok_or_else(|| format!("{url} is not a URL"))?;
     rest.trim_end_matches('/').parse().map_err(|error| format!("{url}: {error}").into())
 }
 

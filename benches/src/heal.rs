@@ -217,7 +217,7 @@ mod tests {
     fn plan() -> Plan {
         let region = |name: &str| {
             let address = "127.0.0.1:1".parse().expect("an address");
-            Region { name: name.to_owned(), http: address, admin: address, proxy: None, pid: 0, data: PathBuf::new() }
+            Region { name: name.to_owned(), http: address, admin: address, proxy: None, redis: None, pid: 0, data: PathBuf::new() }
         };
         Plan { shares: vec![(region("a"), 25), (region("b"), 25), (region("c"), 50)], both: 10, victim: "c".to_owned() }
     }

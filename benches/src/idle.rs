@@ -57,7 +57,7 @@ fn start(setup: &Setup, dir: &Path, n: u32, region: String, seed: Option<SocketA
     );
     fs::write(own.join("node.toml"), node_file)?;
     let mut process = single::serve(&setup.binary, &own.join("node.toml"), &own.join("log"))?;
-    let daemon = Region { name: region, http, admin, proxy: Some(proxy), pid: process.pid(), data: own };
+    let daemon = Region { name: region, http, admin, proxy: Some(proxy), redis: None, pid: process.pid(), data: own };
     let ready = until("a daemon is ready", || if process.has_ended() { Err("a daemon has exited".into()) } else { Ok(daemon.is_ready()) });
     ready.map_err(|error| format!("{error}:\n{}", process.log_tail_text()))?;
     Ok((daemon, process, peer))

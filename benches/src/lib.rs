@@ -15,8 +15,8 @@
 //!
 //! Each module's documentation says what it measures and how it is timed: [`ready`], [`import`], [`visible`], [`read`], [`kill`], [`heal`],
 //! [`diverge`], [`copies`], [`sessions`], [`durable`], [`memory`], [`million`], [`wan`], [`locks`], [`strong`], [`gap`], [`contend`],
-//! [`transfers`], [`replicate`], [`moving`], [`forget`], [`watch`], [`overload`], [`mix`], [`servers`], [`proxy`], [`apply`], [`idle`].
-//! All have options for counts and durations, so short runs are possible (`--help`).
+//! [`transfers`], [`replicate`], [`moving`], [`forget`], [`watch`], [`overload`], [`mix`], [`servers`], [`proxy`], [`apply`], [`idle`],
+//! [`steady`]. All have options for counts and durations, so short runs are possible (`--help`).
 //!
 //! The exit code is 0 whatever the results are, because benchmarks report and only tests fail. Processes are stopped and files are removed
 //! even after an error, a panic, Ctrl-C or SIGTERM. After SIGKILL the processes are stopped, but the directories remain.
@@ -24,8 +24,8 @@
 //! The load generator and the daemons share the machine, so the results apply to both together. The generator is cheap: requests are
 //! prebuilt, and each takes one write and usually one read, with no task and no allocation. It also reports its own scheduling delay.
 //!
-//! [`durable`], [`memory`] and [`redis`] compare the daemon with `redis-server`, [`strong`] with `etcd`, and [`servers`] with other web servers and
-//! caches. Missing ones are installed from Debian packages. `--bin store` measures the store alone.
+//! [`durable`], [`memory`], [`redis`] and [`steady`] compare the daemon with `redis-server`, [`strong`] with `etcd`, and [`servers`] with other
+//! web servers and caches. Missing ones are installed from Debian packages. `--bin store` measures the store alone.
 
 pub mod admin;
 pub mod apply;
@@ -65,12 +65,14 @@ pub mod rates;
 pub mod read;
 pub mod ready;
 pub mod redis;
+mod redis_load;
 pub mod replicate;
 pub mod resp;
 pub mod servers;
 pub mod sessions;
 pub mod setup;
 pub mod single;
+pub mod steady;
 pub mod strong;
 pub mod table;
 pub mod transfers;

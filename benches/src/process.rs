@@ -314,6 +314,29 @@ fn kibibytes_in(status: &str, name: &str) -> Option<u64> {
     Some(kib * 1024)
 }
 
+/// The bytes that a process, and the children that it has waited for, have read and written (proc_pid_io(5)).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FileTraffic {
+    /// `rchar`, which includes reads from the page cache.
+    pub read: u64,
+    /// `write_bytes`: the pages that were made dirty or written directly. It includes files that were removed before writeback.
+    pub written: u64,
+}
+
+/// A process's file traffic since its start.
+///
+/// # Errors
+/// Fails if the process has exited, or the kernel does not count I/O.
+pub fn file_traffic(pid: u32) -> Result<FileTraffic, Failure> {
+    let counters = fs::read_to_string(format!("/proc/{pid}/io"))?;
+    file_traffic_in(&counters).ok_or_else(|| format!("process {pid} has no I/O counters").into())
+}
+
+fn file_traffic_in(counters: &str) -> Option<FileTraffic> {
+    let counter = |name| counters.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
+    Some(FileTraffic { read: counter("rchar:")?, written: counter("write_bytes:")? })
+}
+
 /// The disk usage of the files under a directory, in bytes.
 ///
 /// # Errors
@@ -322,7 +345,11 @@ pub fn disk_bytes(folder: &Path) -> io::Result<u64> {
     let mut sum = 0;
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
-        let found = entry.metadata()?;
+        let found = match entry.metadata() {
+            // A running server has just removed it.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            found => found?,
+        };
         // Blocks of 512 bytes: stat(2).
         sum += if found.is_dir() { disk_bytes(&entry.path())? } else { std::os::unix::fs::MetadataExt::blocks(&found) * 512 };
     }
@@ -383,6 +410,13 @@ mod tests {
         assert_eq!(kibibytes_in("Name:\tx\nVmRSS:\t   12 kB\nThreads:\t1\n", "VmRSS:"), Some(12 << 10));
         assert_eq!(kibibytes_in("Name:\tx\n", "VmRSS:"), None);
         assert!(resident_bytes(std::process::id()).expect("it runs") > 1 << 20);
+    }
+
+    #[test]
+    fn cancelled_writes_are_not_taken_for_written_bytes() {
+        let counters = "rchar: 7\nwchar: 8\ncancelled_write_bytes: 1\nwrite_bytes: 4096\n";
+        assert_eq!(file_traffic_in(counters), Some(FileTraffic { read: 7, written: 4096 }));
+        assert_eq!(file_traffic_in("rchar: 7\n"), None);
     }
 
     #[test]

@@ -60,6 +60,14 @@ impl Redis {
     /// # Errors
     /// Fails if Redis cannot be installed, or does not respond within a minute.
     pub fn start(dir: &Path, sync: Sync) -> Result<Self, Failure> {
+        Self::start_with(dir, sync, &[])
+    }
+
+    /// Like [`Redis::start`], with further arguments for `redis-server`.
+    ///
+    /// # Errors
+    /// The same as for [`Redis::start`].
+    pub fn start_with(dir: &Path, sync: Sync, arguments: &[&str]) -> Result<Self, Failure> {
         let version = debian::ensure("redis-server", installed)?;
         let data = dir.join("redis");
         std::fs::create_dir_all(&data)?;
@@ -75,7 +83,7 @@ impl Redis {
             ["--save", ""],
         ];
         let mut command = Command::new("redis-server");
-        command.args(settings.as_flattened());
+        command.args(settings.as_flattened()).args(arguments);
         let mut process = Process::start(&mut command, &dir.join("redis.log"))?;
         if let Some(mut stdout) = process.stdout() {
             std::thread::spawn(move || io::copy(&mut stdout, &mut io::sink()));

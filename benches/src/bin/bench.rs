@@ -57,6 +57,8 @@ enum Benchmark {
     Durable(durable::DurableArgs),
     /// The Redis listener under `redis-benchmark`, and its memory per key, compared with Redis.
     Redis(benches::redis::RedisArgs),
+    /// Full caches after three turnovers: write rate, hit ratio, disk traffic and idle cost, compared with Redis and memcached.
+    Steady(benches::steady::SteadyArgs),
     /// Latency of strong operations with real inter-region delays.
     Wan(wan::WanArgs),
     /// Latency of locks and transactions with real inter-region delays, and recovery after a coordinator is killed.
@@ -109,7 +111,7 @@ enum Benchmark {
 }
 
 /// The command lines of `all --short`. A full run uses each benchmark's defaults instead, except for those in [`LONG`].
-const SHORT: [&[&str]; 32] = [
+const SHORT: [&[&str]; 33] = [
     &["ready", "--runs", "1"],
     &["read", "--seconds", "2", "--unpaced-seconds", "1"],
     &["visible", "--writes", "20"],
@@ -123,6 +125,7 @@ const SHORT: [&[&str]; 32] = [
     &["durable", "--rounds", "1", "--seconds", "2"],
     &["memory", "--keys", "5000"],
     &["redis", "--rounds", "1", "--requests", "5000", "--keys", "5000"],
+    &["steady", "--only", "rate,hit-ratio", "--rounds", "1", "--budget-mib", "16"],
     &["wan", "--count", "20"],
     &["locks", "--count", "10", "--kills", "2"],
     &["gap", "--seconds", "3"],
@@ -171,6 +174,7 @@ fn measure(setup: &Setup, benchmark: &Benchmark) -> Result<(), Failure> {
         Benchmark::Memory(args) => memory::run(setup, *args),
         Benchmark::Durable(args) => durable::run(setup, args),
         Benchmark::Redis(args) => benches::redis::run(setup, args),
+        Benchmark::Steady(args) => benches::steady::run(setup, args),
         Benchmark::Wan(args) => wan::run(setup, *args),
         Benchmark::Bare { address, log } => bare::serve(*address, log.as_deref()),
         Benchmark::Locks(args) => locks::run(setup, *args),

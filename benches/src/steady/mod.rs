@@ -1,0 +1,104 @@
+//! `steady`: full caches beside Redis and memcached, measured after their contents have turned over three times.
+//!
+//! A new store hides what eviction, compaction and checkpoints cost. So every part with a budget first writes three times that budget.
+//! Redis evicts with `allkeys-lfu`, and syncs its append-only file every second unless a part says otherwise. Values do not compress.
+//! Each part starts its own servers, and its module describes the workload.
+
+mod beyond_memory;
+mod client;
+mod hit_ratio;
+mod idle_keys;
+mod report;
+mod small_changes;
+mod writes;
+
+use std::path::{Path, PathBuf};
+
+use rand::SeedableRng;
+use rand::distr::{Alphanumeric, SampleString};
+use rand::rngs::SmallRng;
+
+use self::report::Report;
+use crate::redis_load::Server;
+use crate::resp::Sync;
+use crate::setup::Setup;
+use crate::{Failure, debian};
+
+const TURNOVERS: u64 = 3;
+const MIB: u64 = 1 << 20;
+
+/// The benchmark's options.
+#[derive(Debug, Clone, clap::Args)]
+pub struct SteadyArgs {
+    /// The parts to run.
+    #[arg(long, value_delimiter = ',', default_value = "rate,hit-ratio,disk,idle,expire,hash,beyond-memory")]
+    pub only: Vec<Part>,
+    /// Rounds of each rate. The median is reported.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+    pub rounds: u32,
+    /// The size of the full cache.
+    #[arg(long, default_value_t = 128, value_parser = clap::value_parser!(u64).range(16..=2048))]
+    pub budget_mib: u64,
+    /// Keys in the part `idle`.
+    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
+    pub keys: u64,
+    /// The length of a round of reads. An idle server is watched for ten times as long.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=600))]
+    pub seconds: u64,
+    /// A trace of big-endian 32-bit keys, such as `web12.trace` of Caffeine's simulator. Its hit ratio is measured too.
+    #[arg(long)]
+    pub trace: Option<PathBuf>,
+}
+
+/// A part of the benchmark.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Part {
+    /// The rate of writes to a full cache.
+    Rate,
+    /// What the eviction policy keeps.
+    HitRatio,
+    /// Bytes written per byte stored, and the size of the files.
+    Disk,
+    /// Files, idle CPU time, DBSIZE and SCAN with many keys.
+    Idle,
+    /// What EXPIRE writes to disk and sends to other regions.
+    Expire,
+    /// A durable write to a large hash.
+    Hash,
+    /// Reads of ten times more data than memory, beside memcached's extstore.
+    BeyondMemory,
+}
+
+/// Runs the benchmark and prints its results.
+///
+/// # Errors
+/// When a server cannot be started, or a command fails. The results so far are still printed.
+pub fn run(setup: &Setup, args: &SteadyArgs) -> Result<(), Failure> {
+    let version = debian::ensure("redis-server", || debian::version("redis-server", "--version"))?;
+    let mut report = Report::new(&version);
+    let result = args.only.iter().try_for_each(|part| match part {
+        Part::Rate => writes::rate(setup, args, &mut report),
+        Part::HitRatio => hit_ratio::measure(setup, args, &mut report),
+        Part::Disk => writes::disk(setup, args, &mut report),
+        Part::Idle => idle_keys::measure(setup, args, &mut report),
+        Part::Expire => small_changes::expire(setup, &mut report),
+        Part::Hash => small_changes::hash(setup, args, &mut report),
+        Part::BeyondMemory => beyond_memory::measure(setup, args, &mut report),
+    });
+    println!("{}", report.table);
+    result
+}
+
+/// A value that Redis' LZF does not shrink, and that `redis-benchmark` accepts as an argument.
+fn noise(bytes: u64) -> String {
+    Alphanumeric.sample_string(&mut SmallRng::seed_from_u64(bytes), bytes as usize)
+}
+
+fn redis_cache(dir: &Path, sync: Sync, budget_bytes: u64) -> Result<Server, Failure> {
+    Server::redis(dir, sync, &["--maxmemory", &budget_bytes.to_string(), "--maxmemory-policy", "allkeys-lfu"])
+}
+
+fn isochrone_cache(setup: &Setup, dir: &Path, budget_bytes: u64, memory_bytes: u64) -> Result<Server, Failure> {
+    let (budget_kib, memory_kib) = (budget_bytes >> 10, memory_bytes >> 10);
+    Server::isochrone(setup, dir, &format!("evictable_bytes = \"{budget_kib}KiB\"\nmemory_bytes = \"{memory_kib}KiB\""))
+}
