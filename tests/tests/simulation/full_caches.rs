@@ -1,14 +1,13 @@
 //! The C rules: their planted bugs, and the cases that the generated workload does not reach.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all, join3};
+use futures_util::future::{join, join_all};
 use http::Method;
 use isochrone_edge::{DepartureOrder, LifecycleOperator, Operator};
 use isochrone_node::{Mutation, NodeOptions};
 use tests::cache::{Wrong, simulated};
-use tests::redis::{CACHE, CLUSTER_FILE, Connection, DATA, PAIR, Reply};
+use tests::redis::{CACHE, CLUSTER_FILE, Connection, DATA};
 use tests::run::Plan;
 use tests::scenario::{Scenario, pause, play};
 use tests::shape::Shape;
@@ -150,158 +149,6 @@ fn c3_a_planted_bug_makes_a_restart_visible() {
     assert_caught(&[(Mutation::NoHandOver, 15)], Wrong::VisibleRestart);
 }
 
-/// Daemon 2 has no replica of some keys. Their home acknowledges its writes, and is partitioned before the other replica has them.
-#[test]
-fn r3_a_read_waits_for_the_write_at_a_silent_home_until_that_is_declared_dead() {
-    let old_values = |mutation, partition_ms: u64| {
-        play(&Plan { cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async move |s| {
-            s.settle_with_slots().await;
-            s.set_delay([0, 2], Duration::from_millis(1));
-            pause(10_000).await;
-            let keys = Vec::from_iter((0..30).map(|key| format!("key{key}")));
-            join_all(keys.iter().map(async |key| send(&s, 2, PAIR, &format!("SET {key} old")).await)).await;
-            pause(2_000).await;
-            lock(&s.shared.net).cut(0, 1, true);
-            join_all(keys.iter().map(async |key| send(&s, 2, PAIR, &format!("SET {key} new")).await)).await;
-            s.cut(0, true);
-            pause(1_300).await;
-            let heal = async {
-                pause(partition_ms - 1_300).await;
-                s.cut(0, false);
-            };
-            let (values, ()) = join(join_all(keys.iter().map(async |key| send(&s, 2, PAIR, &format!("GET {key}")).await)), heal).await;
-            assert!(values.iter().all(|value| ["old", "new"].contains(&value.as_str())), "{values:?}");
-            values.iter().filter(|value| *value == "old").count()
-        })
-    };
-    assert_eq!(old_values(None, 2_000), 0);
-    assert!(old_values(Some(Mutation::ReadPastSilentHome), 2_000) > 0);
-    assert!(old_values(None, 20_000) > 0, "a partition does not fail the reads");
-}
-
-/// Daemon 0 is the only replica of some keys, and responds slowly after its restart. Meanwhile daemon 1 invalidates the copies that
-/// daemon 2 would fall back on.
-#[test]
-fn c3_a_read_whose_copy_is_invalidated_waits_for_the_restarting_replica() {
-    const SOLO: &str = "[[namespace]]\nname = \"solo\"\nmode = \"eventual\"\nreplicas = 1\n";
-    let failures = |mutation| {
-        play(&Plan { cluster_file: SOLO, ..scripted(mutation) }, async |s| {
-            s.settle(3).await;
-            s.set_delay([0, 2], Duration::from_millis(1));
-            s.set_delay([1, 2], Duration::from_millis(10));
-            pause(10_000).await;
-            let keys = Vec::from_iter((0..30).map(|key| format!("solo/{key}")));
-            join_all(keys.iter().map(|key| s.put(0, key, "old"))).await;
-            for _ in 0..3 {
-                pause(2_000).await;
-                join_all(keys.iter().map(|key| s.value(2, key))).await;
-            }
-            s.stop(0).await;
-            // It stays in its startup while it waits for this connection.
-            lock(&s.shared.net).cut(0, 1, true);
-            s.restart(0, true).await;
-            pause(300).await;
-            s.set_delay([0, 2], Duration::from_millis(200));
-            let reads = join_all(keys.iter().map(|key| s.value(2, key)));
-            let (values, _) = join(reads, join_all(keys.iter().map(|key| s.put(1, key, "new")))).await;
-            values.iter().filter(|value| !["old", "new"].contains(&value.as_str())).count()
-        })
-    };
-    assert_eq!(failures(None), 0);
-    assert!(failures(Some(Mutation::RelyOnLostCopy)) > 0);
-}
-
-/// Daemon 0 takes over from its neighbour 3, and receives another region's writes later than that one.
-#[test]
-fn c3_a_region_reads_no_older_value_when_a_home_moves() {
-    let goes_back = |mutation| {
-        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
-            s.settle_with_slots().await;
-            for writer in [1, 4] {
-                s.set_delay([0, writer], Duration::from_millis(300));
-            }
-            let leaving = s.shared.shape.nodes[3].node;
-            s.at(3, async move |node, _| node.departure(leaving, DepartureOrder::Begin).await).await.expect("it begins");
-            let epoch = async || s.at(0, async |node, _| node.status().placement.epoch_eventual).await;
-            let first_epoch = epoch().await;
-            let mut seen = [0; 8];
-            let mut rounds_after_move = 0;
-            while rounds_after_move < 10 {
-                for (key, seen) in seen.iter_mut().enumerate() {
-                    send(&s, 1, CACHE, &format!("INCR count{key}")).await;
-                    let count = send(&s, 0, CACHE, &format!("GET count{key}")).await.parse().unwrap_or(0);
-                    if count < std::mem::replace(seen, count) {
-                        return true;
-                    }
-                }
-                rounds_after_move += u32::from(epoch().await > first_epoch);
-            }
-            false
-        })
-    };
-    assert_eq!([None, Some(Mutation::MoveWithoutHandOver)].map(goes_back), [false, true]);
-}
-
-/// Daemon 3 holds locks at its neighbour 0 for most of the time, also when that one learns of the new placement.
-#[test]
-fn c3_a_transaction_that_holds_locks_commits_although_its_home_moves() {
-    let errors = |mutation| {
-        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
-            s.settle_with_slots().await;
-            s.set_delay([0, 3], Duration::from_millis(50));
-            let leaving = s.shared.shape.nodes[0].node;
-            s.at(0, async move |node, _| node.departure(leaving, DepartureOrder::Begin).await).await.expect("it begins");
-            let epoch = async || s.at(3, async |node, _| node.status().placement.epoch_eventual).await;
-            let first_epoch = epoch().await;
-            let client = async |client: u64| {
-                pause(client * 25).await;
-                let mut errors = 0;
-                while epoch().await == first_epoch {
-                    let commands = Vec::from_iter((0..6).map(|key| format!("INCR count{client}.{key}")));
-                    let reply = s.at(3, async move |node, _| Connection::open(&node).transaction(DATA, &commands).await).await;
-                    errors += format!("{reply:?}").matches("Error").count();
-                }
-                errors
-            };
-            join_all((0..8).map(client)).await.into_iter().sum::<usize>()
-        })
-    };
-    assert_eq!(errors(None), 0);
-    assert!(errors(Some(Mutation::CommitInLatestView)) > 0);
-}
-
-/// While daemon 0 is down, each transaction of its neighbour 3 holds its locks for a round trip to another region. So they queue for longer
-/// than daemon 0 waits for them when it returns.
-#[test]
-fn c3_transactions_that_queue_at_a_stand_in_do_not_commit_beside_the_home_that_has_returned() {
-    let duplicates = |mutation| {
-        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
-            s.settle_with_slots().await;
-            s.stop(0).await;
-            let transaction = async |_| {
-                let commands = Vec::from_iter((0..6).map(|key| format!("INCR count{key}")));
-                let reply = s.at(3, async move |node, _| Connection::open(&node).transaction(DATA, &commands).await).await;
-                let Reply::Array(counts) = reply else { return Vec::new() };
-                Vec::from_iter(counts.iter().map(Reply::to_string).enumerate())
-            };
-            let counter = async |key| {
-                pause(2_000).await;
-                let mut counts = Vec::new();
-                for _ in 0..100 {
-                    counts.push((key, send(&s, 3, DATA, &format!("INCR count{key}")).await));
-                    pause(30).await;
-                }
-                counts
-            };
-            let (queued, (), later) = join3(join_all((0..50).map(transaction)), s.restart(0, true), join_all((0..6).map(counter))).await;
-            let counts = Vec::from_iter([queued, later].concat().concat().into_iter().filter(|(_, count)| count.parse::<u64>().is_ok()));
-            counts.len() - BTreeSet::from_iter(&counts).len()
-        })
-    };
-    assert_eq!(duplicates(None), 0);
-    assert!(duplicates(Some(Mutation::CommitAtStandIn)) > 0);
-}
-
 #[test]
 fn c4_to_c6_planted_bugs_are_noticed_by_applications() {
     assert_caught(&[(Mutation::ForgetDeadline, 1)], Wrong::EndlessLimiter);
@@ -379,28 +226,6 @@ fn c5_a_member_survives_a_delete_although_a_later_change_has_arrived_before_it()
     assert_eq!(members(Some(Mutation::UnorderedChanges)), ["[]"; 2]);
 }
 
-/// Some keys have no replica in the region of daemons 2 and 5, which disagree about the nearest other region.
-#[test]
-fn c6_the_daemons_of_a_region_without_a_replica_use_the_same_home() {
-    let duplicates = |mutation| {
-        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
-            for replica in [1, 4] {
-                s.set_delay([5, replica], Duration::from_millis(70));
-            }
-            s.settle_with_slots().await;
-            let mut count = 0;
-            for key in 0..30 {
-                let command = format!("INCR count{key}");
-                let replies = join_all([2, 5].map(|daemon| send(&s, daemon, PAIR, &command))).await;
-                count += usize::from(replies[0] == replies[1]);
-            }
-            count
-        })
-    };
-    assert_eq!(duplicates(None), 0);
-    assert!(duplicates(Some(Mutation::NearestStandIn)) > 0);
-}
-
 /// Three regions of one daemon. Daemon 0 has budgets of 64 KiB for the cache and 1 MiB for durable data.
 fn with_small_daemon<T: 'static>(mutation: Option<Mutation>, script: impl AsyncFnOnce(&Scenario) -> T + 'static) -> T {
     play(&Plan { cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
@@ -410,7 +235,7 @@ fn with_small_daemon<T: 'static>(mutation: Option<Mutation>, script: impl AsyncF
     })
 }
 
-async fn send(s: &Scenario, daemon: usize, database: u32, command: &str) -> String {
+pub(crate) async fn send(s: &Scenario, daemon: usize, database: u32, command: &str) -> String {
     let command = command.to_owned();
     s.at(daemon, async move |node, _| Connection::open(&node).send(database, &command).await.to_string()).await
 }

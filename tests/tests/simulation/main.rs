@@ -6,6 +6,7 @@ mod contention;
 mod fences;
 mod former_members;
 mod full_caches;
+mod homes;
 mod leftovers;
 mod lifecycle;
 mod membership;
