@@ -37,7 +37,8 @@ pub(super) fn measure(setup: &Setup, args: &SteadyArgs, report: &mut Report) -> 
     let (key, value) = (Request::with_placeholder("key:"), noise(VALUE_BYTES));
     for _ in 0..TURNOVERS {
         load(daemon.address, &daemon.process, &Request::set("key:", value.as_bytes()), keys)?;
-        load(address, &process, &Request::memcached(&memcached::set(&key, value.as_bytes())), keys)?;
+        // memcached evicts what it cannot flush in time, so it gets one write at a time.
+        flood::run(address, 1, &Request::memcached(&memcached::set(&key, value.as_bytes())), Work::Each { keys })?;
     }
     let reads = [(daemon.address, Request::resp(&[b"GET", key.as_bytes()])), (address, Request::memcached(&memcached::get(&key)))];
     let popular = Zipf::new(keys, SKEW);
