@@ -33,7 +33,12 @@ impl Server {
         let spec = DaemonSpec::with(setup, dir, &tables)?;
         let process = spec.start()?.daemon;
         let probe = || Connection::open(address)?.round_trip(&command(&[b"EXISTS", b"probe"]));
-        (0..100).take_while(|_| probe().is_err()).for_each(|_| std::thread::sleep(Duration::from_millis(100)));
+        for _ in 0..100 {
+            if probe().is_ok() {
+                break;
+            }
+            std::thread::sleep(Duration::from_millis(100));
+        }
         probe()?;
         Ok(Self { process, address, data: spec.data })
     }

@@ -58,7 +58,9 @@ impl DaemonSpec {
         let own = |name: &str| dir.join(name);
         create_authority(setup, &own("ca"))?;
         issue_certificate(setup, &own("ca"), "us-east", &own("node"))?;
-        let (http, admin, peer) = (free_address(), free_address(), free_address());
+        let http = free_address();
+        let admin = free_address();
+        let peer = free_address();
         let config = own("node.toml");
         fs::write(&config, node_file(http, admin, peer) + tables)?;
         Ok(Self { binary: setup.binary.clone(), config, log: own("daemon.log"), http, admin, data: own("data") })

@@ -39,7 +39,9 @@ fn requests(site: &str, issuer: &TokenIssuer) -> Vec<String> {
 }
 
 pub(super) fn measure(setup: &Setup, dir: &Path, args: &ProxyArgs) -> Result<Table, Failure> {
-    let (dir, issuer, address) = (dir.join("access"), TokenIssuer::new(1), free_address());
+    let dir = dir.join("access");
+    let issuer = TokenIssuer::new(1);
+    let address = free_address();
     let origin = Origin::with_page(&dir, &format!("if ($uri = /jwks) {{ return 200 '{}'; }}", issuer.jwks()))?;
     let upstream = format!("http://{}", origin.at.address);
     let access = [

@@ -104,7 +104,9 @@ fn compare(
 
 /// The time from the start of the process until it is ready and has served the last name. The files are in the page cache.
 fn start_with_many(setup: &Setup, dir: &Path, to: SocketAddr) -> Result<Duration, Failure> {
-    let (sites, address, last) = (dir.join("sites"), free_address(), format!("{CERTIFICATES}.example"));
+    let sites = dir.join("sites");
+    let address = free_address();
+    let last = format!("{CERTIFICATES}.example");
     fs::create_dir_all(&sites)?;
     for name in (1..=CERTIFICATES).map(|number| format!("{number}.example")) {
         let made = rcgen::generate_simple_self_signed([name.clone()])?;

@@ -30,11 +30,14 @@ const WRITE_BUFFER_MIB: u64 = 4;
 
 pub(super) fn measure(setup: &Setup, args: &SteadyArgs, report: &mut Report) -> Result<(), Failure> {
     let version = debian::ensure("memcached", || debian::version("memcached", "-V"))?;
-    let (scratch, memory) = (setup.scratch()?, args.budget_mib * MIB / 2);
-    let (keys, disk) = (DATA_PER_MEMORY * memory / VALUE_BYTES, 2 * DATA_PER_MEMORY * memory);
+    let scratch = setup.scratch()?;
+    let memory = args.budget_mib * MIB / 2;
+    let keys = DATA_PER_MEMORY * memory / VALUE_BYTES;
+    let disk = 2 * DATA_PER_MEMORY * memory;
     let daemon = isochrone_cache(setup, scratch.path(), disk, memory)?;
     let (process, address) = start_memcached(scratch.path(), memory, disk)?;
-    let (key, value) = (Request::with_placeholder("key:"), noise(VALUE_BYTES));
+    let key = Request::with_placeholder("key:");
+    let value = noise(VALUE_BYTES);
     for _ in 0..TURNOVERS {
         load(daemon.address, &daemon.process, &Request::set("key:", value.as_bytes()), keys)?;
         // memcached evicts what it cannot flush in time, so it gets one write at a time.
@@ -42,7 +45,8 @@ pub(super) fn measure(setup: &Setup, args: &SteadyArgs, report: &mut Report) -> 
     }
     let reads = [(daemon.address, Request::resp(&[b"GET", key.as_bytes()])), (address, Request::memcached(&memcached::get(&key)))];
     let popular = Zipf::new(keys, SKEW);
-    let (mut rates, mut hits) = ([Vec::new(), Vec::new()], [Vec::new(), Vec::new()]);
+    let mut rates = [Vec::new(), Vec::new()];
+    let mut hits = [Vec::new(), Vec::new()];
     for _ in 0..=args.rounds {
         for (side, (address, request)) in reads.iter().enumerate() {
             let work = Work::Popular { keys: popular, end: Instant::now() + Duration::from_secs(args.seconds) };

@@ -32,7 +32,8 @@ impl Client {
 
     /// Runs the commands in pipelines, and returns their replies.
     pub(super) fn query_all<T: FromRedisValue>(&mut self, commands: impl IntoIterator<Item = Cmd>) -> Result<Vec<T>, Failure> {
-        let (mut commands, mut replies) = (commands.into_iter().peekable(), Vec::new());
+        let mut commands = commands.into_iter().peekable();
+        let mut replies = Vec::new();
         while commands.peek().is_some() {
             let mut pipeline = redis::pipe();
             for command in commands.by_ref().take(PIPELINE) {

@@ -46,7 +46,8 @@ pub(super) fn measure(setup: &Setup, args: &SteadyArgs, report: &mut Report) -> 
 
 /// Runs a workload on both servers. Returns its results, and the number of entries that each had before.
 fn on_full_caches(setup: &Setup, workload: impl Fn(&mut Client) -> Result<f64, Failure>) -> Result<([f64; 2], [f64; 2]), Failure> {
-    let (scratch, value) = (setup.scratch()?, noise(VALUE_BYTES));
+    let scratch = setup.scratch()?;
+    let value = noise(VALUE_BYTES);
     let fill = |count| (0..count).map(|number| Cmd::set(format!("old:{number}"), &value));
     let servers = [isochrone_cache(setup, scratch.path(), BUDGET_BYTES, MEMORY_BYTES)?, redis_cache(scratch.path(), Sync::Never, 0)?];
     let mut ours = Client::open(servers[0].address, Database::Cache)?;
@@ -76,7 +77,8 @@ fn hot_survivors(client: &mut Client) -> Result<f64, Failure> {
 }
 
 fn hit_percent(client: &mut Client, keys: &[u64]) -> Result<f64, Failure> {
-    let (value, mut hits) = (noise(VALUE_BYTES), 0_u32);
+    let value = noise(VALUE_BYTES);
+    let mut hits = 0_u32;
     for key in keys {
         match client.query::<Option<Vec<u8>>>(&Cmd::get(key))? {
             Some(_) => hits += 1,
@@ -88,7 +90,8 @@ fn hit_percent(client: &mut Client, keys: &[u64]) -> Result<f64, Failure> {
 
 /// Popular keys, and a tenth of the requests in runs of keys that never return.
 fn zipf_with_scans() -> Vec<u64> {
-    let (zipf, mut random) = (Zipf::new(ZIPF_KEYS, ZIPF_SKEW), SmallRng::seed_from_u64(1));
+    let zipf = Zipf::new(ZIPF_KEYS, ZIPF_SKEW);
+    let mut random = SmallRng::seed_from_u64(1);
     let mut keys = Vec::new();
     for scan in 0..SCANS {
         keys.extend((0..READS_PER_SCAN).map(|_| zipf.sample(&mut random)));

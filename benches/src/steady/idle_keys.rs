@@ -75,7 +75,8 @@ fn figures(server: &Server, args: &SteadyArgs, dir: &Path) -> Result<Figures, Fa
 
 fn idle_cost(server: &Server, period: Duration) -> Result<IdleCost, Failure> {
     let pid = server.process.pid();
-    let (cpu_before, read_before) = (cpu_time(pid)?, file_traffic(pid)?.read);
+    let cpu_before = cpu_time(pid)?;
+    let read_before = file_traffic(pid)?.read;
     std::thread::sleep(period);
     let cpu_percent = 100.0 * (cpu_time(pid)? - cpu_before).div_duration_f64(period);
     Ok(IdleCost { cpu_percent, read_kb_per_second: (file_traffic(pid)?.read - read_before) as f64 / 1e3 / period.as_secs_f64() })

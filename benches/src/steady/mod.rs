@@ -99,6 +99,7 @@ fn redis_cache(dir: &Path, sync: Sync, budget_bytes: u64) -> Result<Server, Fail
 }
 
 fn isochrone_cache(setup: &Setup, dir: &Path, budget_bytes: u64, memory_bytes: u64) -> Result<Server, Failure> {
-    let (budget_kib, memory_kib) = (budget_bytes >> 10, memory_bytes >> 10);
+    let budget_kib = budget_bytes >> 10;
+    let memory_kib = memory_bytes >> 10;
     Server::isochrone(setup, dir, &format!("evictable_bytes = \"{budget_kib}KiB\"\nmemory_bytes = \"{memory_kib}KiB\""))
 }

@@ -32,7 +32,8 @@ fn sets(server: &Server, value_bytes: u64, range: u64, pipeline: u64, requests: 
 }
 
 pub(super) fn rate(setup: &Setup, args: &SteadyArgs, report: &mut Report) -> Result<(), Failure> {
-    let (scratch, budget) = (setup.scratch()?, args.budget_mib * MIB);
+    let scratch = setup.scratch()?;
+    let budget = args.budget_mib * MIB;
     let dir = scratch.path();
     let servers = [isochrone_cache(setup, dir, budget, DEFAULT_MEMORY_BYTES)?, redis_cache(dir, Sync::EverySecond, budget)?];
     let turnover = budget / RATE_VALUE_BYTES;
@@ -53,7 +54,8 @@ pub(super) fn disk(setup: &Setup, args: &SteadyArgs, report: &mut Report) -> Res
     let budget = args.budget_mib * MIB;
     for (value_bytes, amplification_max) in [(100, 4.0), (1000, 2.0), (20_000, 2.0)] {
         let scratch = setup.scratch()?;
-        let (dir, turnover) = (scratch.path(), budget / (KEY_BYTES + value_bytes));
+        let dir = scratch.path();
+        let turnover = budget / (KEY_BYTES + value_bytes);
         let measure = |server: Server| -> Result<[f64; 2], Failure> {
             sets(&server, value_bytes, 2 * turnover, PIPELINE, TURNOVERS * turnover).run(dir)?;
             let before = written_when_quiet(&server)?;

@@ -93,7 +93,8 @@ fn connection_bytes(idle: u64, peak: u64, clients: u32) -> u64 {
 /// Returns the daemon's idle and peak resident memory in bytes, and how the clients fared.
 fn run(setup: &Setup, protocol: Protocol, file: (&'static str, u64), args: &ProxyArgs) -> Result<(u64, u64, Outcome), Failure> {
     let scratch = setup.scratch()?;
-    let (origin, address) = (Origin::start(scratch.path())?, free_address());
+    let origin = Origin::start(scratch.path())?;
+    let address = free_address();
     let identity = rcgen::generate_simple_self_signed([client::HOST.to_owned()])?;
     std::fs::write(scratch.path().join("site.crt"), identity.cert.pem())?;
     std::fs::write(scratch.path().join("site.key"), identity.signing_key.serialize_pem())?;
