@@ -423,23 +423,25 @@ const STORE: &[KeySpec] = &[
     KeySpec::new(
         "store.evictable_bytes",
         bytes(ByteSize::mib(1), ByteSize::gib(1 << 20)),
-        "The part of store.disk_bytes that evictable namespaces may use. Above it, their oldest entries are evicted.",
+        "The part of store.disk_bytes that evictable namespaces may use. Above it, expired entries are evicted first, and then the least \
+         used. Their files take up to 1.3 times this size. Their keys must also fit in store.memory_bytes.",
     )
     .default("4GiB"),
     KeySpec::new(
         "store.memory_bytes",
         bytes(ByteSize::mib(1), ByteSize::gib(1 << 20)),
-        "The store's memory budget. Up to 72MiB, but at most three eighths, holds recent writes and database pages. The rest caches \
-         frequently read keys, including their values and the index (a 100-byte value takes about 170 bytes). The process uses up to \
-         300MiB in addition to this budget, strong.memory_bytes, strong.copies_bytes, copies.bytes and bodies in flight. That overhead is \
-         100MiB when idle. Its peak is a third lower with `MIMALLOC_PURGE_DELAY=10` in the environment, which the files in deploy/ set.",
+        "The store's memory budget. Up to 72MiB, but at most three eighths, holds recent writes and database pages. Up to three quarters \
+         of the rest hold the keys of evictable namespaces, at about 70 bytes plus the key each. What remains caches values (a 100-byte \
+         value takes about 170 bytes). The process uses up to 300MiB in addition to this budget, strong.memory_bytes, \
+         strong.copies_bytes, copies.bytes and bodies in flight. That overhead is 100MiB when idle. Its peak is a third lower with \
+         `MIMALLOC_PURGE_DELAY=10` in the environment, which the files in deploy/ set.",
     )
     .default("256MiB"),
     KeySpec::new(
         "store.write_back_percent",
         count(0, 90),
-        "The percentage of the store's memory cache that may hold values of evictable namespaces that are not yet on disk. A value is \
-         written back once it has been unchanged for a second or two (at up to 2,000 values per second), or when this share is full. A \
+        "The percentage of the store's memory for values that may hold those of evictable namespaces that are not yet on disk. A value is \
+         written back once it has been unchanged for a second or two (at up to 40,000 values per second), or when this share is full. A \
          crash loses these values, as if they had been evicted. A clean shutdown writes them first. 0 writes every value to disk \
          immediately.",
     )

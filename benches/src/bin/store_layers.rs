@@ -1,4 +1,4 @@
-//! Measures the cost of reading an eventual value from each layer of the store, and how much write-back speeds up a write.
+//! Measures the cost of reading an eventual value from each layer of the store, and what a direct write to the cache saves.
 
 use std::hint::black_box;
 use std::path::Path;
@@ -59,20 +59,25 @@ fn read_hot_keys(place: &str, store: &Store, keys: &[Placed]) {
     println!("{HOT_KEYS} hot keys from {place}: {alone:.0} ns, by two threads {together:.0} ns");
 }
 
-async fn write_evictable(path: &Path, writes_back: bool) {
+async fn write_evictable(path: &Path, is_direct: bool) {
     let (store, keys) = (open(path, MEMORY_BYTES), puts(true));
     let began = Instant::now();
     for one in &keys {
         let set = WriteSet { durability: Durability::Relaxed, ..WriteSet::of(vec![one.clone()]) };
-        if let Err(set) = if writes_back { store.commit_in_memory(set, || Box::new(|_| ())) } else { Err(set) } {
+        if let Err(set) = if is_direct { store.commit_in_memory(set, || Box::new(|_| ())) } else { Err(set) } {
             store.commit(set).await.expect("it is written");
         }
     }
-    println!("an evictable write is acknowledged, write-back {writes_back}: {} ns", began.elapsed().as_nanos() / KEYS as u128);
-    if writes_back {
-        println!("write-back: {:.0} ns", read_nanos(&store, &keys, 1));
+    println!("an evictable write is acknowledged, direct {is_direct}: {} ns", began.elapsed().as_nanos() / KEYS as u128);
+    if is_direct {
+        println!("the cache's memory: {:.0} ns", read_nanos(&store, &keys, 1));
     }
     store.close().await;
+    if is_direct {
+        let store = open(path, MEMORY_BYTES);
+        println!("a cache file, first read: {:.0} ns", read_nanos(&store, &keys, 1));
+        store.close().await;
+    }
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -93,6 +98,6 @@ async fn main() {
     let store = open(&path, MEMORY_BYTES_WITHOUT_HOT_COPIES);
     read_hot_keys("the memory tier", &store, &keys);
     store.close().await;
-    write_evictable(&folder.path().join("back"), true).await;
-    write_evictable(&folder.path().join("through"), false).await;
+    write_evictable(&folder.path().join("direct"), true).await;
+    write_evictable(&folder.path().join("committed"), false).await;
 }

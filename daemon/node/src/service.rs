@@ -88,6 +88,7 @@ impl Service for PeerRouter {
                 wire::CERTIFICATES => return components.serve_certificate_call(from, body.bytes).await,
                 wire::READ => components.reads.serve_read(from, &body, deadline).await,
                 wire::LIST => components.reads.serve_list(&body, deadline).await,
+                wire::COUNT => components.reads.serve_count(&body, deadline).await,
                 wire::FETCH => components.slot_fetcher.serve_fetch(&body),
                 wire::FILLED => components.slot_fetcher.serve_fetched_slots(&body),
                 wire::PULL => components.states.serve_pull(&body),

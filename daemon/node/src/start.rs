@@ -10,6 +10,7 @@ use isochrone_gossip::{Mesh, MeshOptions, PeerIdentity, Sockets};
 use isochrone_ident::{Epoch, NodeId, Zone, lock};
 use isochrone_placement::Capacity;
 use isochrone_replica::Sequence;
+use isochrone_store::internal::ReplicaStore;
 use isochrone_store::{OpenError, Store, StrongStore};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -354,4 +355,13 @@ fn observe_commits(components: &Arc<NodeComponents>) {
             components.watching.note_commit(changed);
         }
     }));
+    let watching = Arc::downgrade(&components.watching);
+    components.store.observe_expiries(
+        components.watching.local.options.clock.ahead_ms_max,
+        Arc::new(move |expired| {
+            if let Some(watching) = watching.upgrade() {
+                watching.note_evicted_expired(expired);
+            }
+        }),
+    );
 }

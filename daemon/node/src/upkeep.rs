@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use isochrone_ident::{Hlc, Kind, SLOTS, Slot, WallMicros, lock};
+use isochrone_ident::{Hlc, Kind, Namespace, SLOTS, Slot, WallMicros, lock};
 use isochrone_replica::internal::stub_through;
 use isochrone_replica::{Entry, Frontier, ReportedWatermarks, Sequence, SettledTime, State, Upkeep};
 use isochrone_store::Store;
@@ -148,9 +148,15 @@ async fn sweep_slot(context: &StoreUpkeep, slot: Slot) -> Result<(), ExchangeErr
     if context.store.slot_totals(slot).keys == 0 || context.local.is_joining_slot(slot) {
         return Ok(());
     }
+    let dropped_through = |ns: &Namespace| {
+        if !context.local.view.load().receives_writes(context.local.id(), ns, slot) {
+            return Hlc(u64::MAX);
+        }
+        context.local.flushes.of(ns).map_or(Hlc::ZERO, |flush| flush.hlc)
+    };
     let mut after = None;
     loop {
-        let page = context.store.scan_slot(slot, after.as_ref(), context.local.options.page_bytes)?;
+        let page = context.store.scan_for_sweep(slot, after.as_ref(), context.local.options.page_bytes, &dropped_through)?;
         // Use one time for both steps, so that watchers are notified of every expiry before its record is dropped.
         let now = context.local.now();
         context.watching.note_expired(slot, &page.entries, now);

@@ -95,7 +95,7 @@ const NOTES: &[(&str, &str)] = &[
     ("command", "also `COUNT`, `INFO`, `LIST` and `GETKEYS`; `DOCS` is empty"),
     ("config", "only `GET`"),
     ("copy", "without `DB`"),
-    ("dbsize", "visits every key"),
+    ("dbsize", "lists every key, unless the database is evictable and has no strong keys"),
     ("flushall", "flushes every mapped database"),
     ("info", "no keyspace statistics; `maxmemory_policy` is that of the selected database"),
     ("publish", "counts the subscribers of one daemon"),

@@ -29,7 +29,7 @@ pub(crate) struct CorruptBytes;
 /// bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredRecord<'a> {
-    /// The record's position in the eviction order. Set only in evictable namespaces (E11).
+    /// The record's position in the eviction order. Set only for an evictable record in the tables (E11).
     pub(crate) insertion: Option<u64>,
     pub(crate) version: Version,
     #[serde(borrow)]
@@ -70,6 +70,11 @@ fn cow_as_bytes<S: Serializer>(value: &Cow<'_, [u8]>, serializer: S) -> Result<S
 /// Encodes a value with postcard. The type's serialization must be infallible.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     postcard::to_extend(value, Vec::new()).expect("serializing these types into a Vec cannot fail")
+}
+
+/// Like [`encode`], but appends to `out`.
+pub(crate) fn encode_into<T: Serialize>(value: &T, out: &mut Vec<u8>) {
+    *out = postcard::to_extend(value, std::mem::take(out)).expect("serializing these types into a Vec cannot fail");
 }
 
 impl<'a> StoredRecord<'a> {
@@ -151,8 +156,7 @@ fn seal_as<T: Serialize>(format: u8, name: &[u8], value: &T, out: &mut Vec<u8>) 
     out.clear();
     out.resize(SEAL_BYTES, 0);
     out[0] = format;
-    let buffer = std::mem::take(out);
-    *out = postcard::to_extend(value, buffer).expect("serializing these types into a Vec cannot fail");
+    encode_into(value, out);
     let sum = checksum(format, name, &out[SEAL_BYTES..]);
     out[1..SEAL_BYTES].copy_from_slice(&sum);
 }
@@ -231,7 +235,7 @@ pub(crate) fn parse_name_row(row: &[u8]) -> Result<(Namespace, Kind, Key), Corru
     Ok((ns, kind, key))
 }
 
-fn namespace_of_name(name: &[u8]) -> Result<(Namespace, Kind, &[u8]), CorruptBytes> {
+pub(crate) fn namespace_of_name(name: &[u8]) -> Result<(Namespace, Kind, &[u8]), CorruptBytes> {
     let (end, kind) = name.iter().enumerate().find_map(|(at, &b)| Kind::of_number(b).map(|kind| (at, kind))).ok_or(CorruptBytes)?;
     let ns = std::str::from_utf8(&name[..end]).ok().and_then(|text| Namespace::new(text).ok()).ok_or(CorruptBytes)?;
     Ok((ns, kind, &name[end + 1..]))

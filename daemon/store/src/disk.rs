@@ -92,7 +92,7 @@ pub(crate) fn open_file(path: &Path) -> io::Result<File> {
 }
 
 /// Syncs the directory that contains `path`, so that its entries are durable.
-fn sync_directory(path: &Path) -> io::Result<()> {
+pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     File::open(directory)?.sync_all()
 }

@@ -1,17 +1,44 @@
 //! Plumbing for the node. It is unsupported, and may change in any release.
 
-use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot};
+use std::sync::atomic::Ordering;
+
+use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros};
 use isochrone_replica::Record;
 
+use crate::eventual::cache::SweepFilter;
+pub use crate::eventual::cache::cache_directory;
 use crate::eventual::job::CommitJob;
 use crate::eventual::losses::LOSSES;
-use crate::eventual::memory::{BorrowedName, CacheMiss};
-use crate::{Placed, ReadError, Store, WriteError, WriteSet};
+use crate::eventual::memory::BorrowedName;
+use crate::{Observer, Page, Placed, ReadError, Store, WriteError, WriteSet};
 
 /// What replication needs from a store that evicts and fills up.
 pub trait ReplicaStore {
     /// Like [`Store::get`], but it does not count as a use of the key.
     fn peek(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<Option<Record>, ReadError>;
+
+    /// Like [`Store::scan_slot`], for garbage collection. It may skip an evictable value that has not expired, unless it was written by
+    /// the time that `all_through` returns for its namespace.
+    fn scan_for_sweep(
+        &self,
+        slot: Slot,
+        after: Option<&(Namespace, Kind, Key)>,
+        bytes_max: usize,
+        all_through: &dyn Fn(&Namespace) -> Hlc,
+    ) -> Result<Page, ReadError>;
+
+    /// Whether [`Self::count_cached_values`] sees all of the namespace's keys.
+    fn has_only_cached_keys(&self, ns: &Namespace) -> bool;
+
+    /// Counts a slot's evictable values in `ns` that have not expired by `now`, and that `flush` has not removed.
+    fn count_cached_values(&self, slot: Slot, ns: &Namespace, now: WallMicros, flush: Option<Version>) -> u64;
+
+    /// Sets whether evictable keys may be stored outside the tables, where releases before cluster format 5 do not find them. The default
+    /// is true. Once it is allowed by this call or used by a write, the evictable keys in the tables are migrated.
+    fn allow_cache_files(&self, is_allowed: bool);
+
+    /// Registers `observer` for the keys that are evicted at least `skew_ms` after their deadline, and that no sweep will therefore see.
+    fn observe_expiries(&self, skew_ms: u64, observer: Observer);
 
     /// Whether the key has a record that can be read. It is not decoded.
     fn contains(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &Key) -> bool;
@@ -26,7 +53,7 @@ pub trait ReplicaStore {
     /// lost any write up to `last`.
     fn restore_losses(&self, last: Hlc) -> impl Future<Output = Result<bool, WriteError>> + Send;
 
-    /// Stores each write's record without merging, if the tables still have the record that comes with it. Returns the number replaced.
+    /// Stores each write's record without merging, if the store still has the record that comes with it. Returns the number replaced.
     fn replace(&self, records: Vec<(Placed, Record)>) -> impl Future<Output = Result<u64, WriteError>> + Send;
 
     /// The budget of durable data and the operation log.
@@ -38,10 +65,35 @@ pub trait ReplicaStore {
 
 impl ReplicaStore for Store {
     fn peek(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<Option<Record>, ReadError> {
-        match self.shared.write_back.find(slot, BorrowedName::new(ns, kind, key), &CacheMiss::default(), &self.shared.memory) {
-            Some(dirty) => Ok(Some(dirty)),
-            None => Ok(self.get_newest(slot, ns, kind, key)?.0),
-        }
+        let name = BorrowedName::new(ns, kind, key);
+        self.find(slot, (ns, kind, key), || self.shared.cache.peek(slot, name)?.into_record(), |stored| stored.to_record())
+    }
+
+    fn scan_for_sweep(
+        &self,
+        slot: Slot,
+        after: Option<&(Namespace, Kind, Key)>,
+        bytes_max: usize,
+        all_through: &dyn Fn(&Namespace) -> Hlc,
+    ) -> Result<Page, ReadError> {
+        self.scan(slot, after, bytes_max, Some(SweepFilter { now: (self.shared.wall)(), all_through }))
+    }
+
+    fn has_only_cached_keys(&self, ns: &Namespace) -> bool {
+        !self.may_have_rows(ns)
+    }
+
+    fn count_cached_values(&self, slot: Slot, ns: &Namespace, now: WallMicros, flush: Option<Version>) -> u64 {
+        self.shared.cache.count_values(slot, ns, now, flush)
+    }
+
+    fn allow_cache_files(&self, is_allowed: bool) {
+        self.shared.may_cache.store(is_allowed, Ordering::Release);
+        self.shared.wants_migration.store(is_allowed, Ordering::Release);
+    }
+
+    fn observe_expiries(&self, skew_ms: u64, observer: Observer) {
+        let _ = self.shared.expiry_observer.set((skew_ms, observer));
     }
 
     fn contains(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &Key) -> bool {
@@ -57,8 +109,9 @@ impl ReplicaStore for Store {
     }
 
     async fn restore_losses(&self, last: Hlc) -> Result<bool, WriteError> {
-        let was_clean = self.shared.losses.restore(self.fact(&LOSSES).ok().flatten().as_deref(), last);
-        if was_clean {
+        let saved = self.fact(&LOSSES).ok().flatten();
+        let was_clean = self.shared.losses.restore(saved.as_deref(), last);
+        if saved.is_some() {
             self.commit(WriteSet { facts: vec![(LOSSES, None)], ..WriteSet::default() }).await?;
         }
         Ok(was_clean)

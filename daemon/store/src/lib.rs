@@ -5,12 +5,12 @@
 //!   commit(WriteSet) ──> queue ──> committer ──┬─> WAL: one frame and one sync for the whole batch (group commit)
 //!     bounded in sets and bytes      │         └─> then: invalidate the memory tier, make the new state visible, respond
 //!                                    ├─ per batch: merge records (E4, E8), append to the operation log (E5),
-//!                                    │  store responses, set facts, evict (E11), trim, update totals
+//!                                    │  store responses, set facts, trim, update totals
 //!                                    └─ periodically ──> checkpoint: a thread writes one WAL segment to the tables in one transaction
 //!
-//!   commit_in_memory(WriteSet) ──> write-back cache: acknowledged at once, registered by the next commit, flushed seconds later
+//!   commit_in_memory(WriteSet) ──> cache: acknowledged at once, registered by the next commit, flushed to a cache file seconds later
 //!
-//!   get(key) ──> memory tier ──miss──> write-back cache ──> rows not yet checkpointed ──> tables (redb) ──> fills the memory tier
+//!   get(key) ──> memory tier ──miss──> cache ──> rows not yet checkpointed ──> tables (redb) ──> fills the memory tier
 //!   list, scan_slot, log_after, fact, answer ──> the same, without the memory tier
 //! ```
 //!
@@ -23,7 +23,7 @@
 //! - A *frame* is one group commit in the WAL. A *segment* is the frames between two checkpoints.
 //! - A *checkpoint* writes a segment to the tables. Options and metrics call this *settling*, and call rows that await it *fresh*.
 //! - The *durable tier* is the WAL and the tables. The *memory tier* is a read cache over it.
-//! - A *dirty* value is an evictable value in the write-back cache that is not on disk yet.
+//! - The *cache* holds the keys of evictable namespaces, in memory and in files of its own. A *dirty* value is one that is not on disk yet.
 //! - A *fact* is a small piece of the daemon's own metadata. An *answer* is the stored response to an idempotent request.
 //!
 //! # Rules
@@ -31,11 +31,11 @@
 //!   trimmed. Sequence numbers are never reused.
 //! - **E7** A record is garbage collected only if it still has exactly the version that was found to be stable.
 //! - **E8** Expiry is part of the record and is merged with it. The store never decides whether a record has expired.
-//! - **E11** Evictable data has its own budget, and the oldest is evicted first. The newest values may be dirty, and a crash evicts those.
-//!   Durable data is never evicted: without space, writes fail with [`WriteError::Full`], deletes have a reserve of 1/64, and reads
-//!   continue.
+//! - **E11** Evictable data has its own budget, from which expired entries are evicted first, and then the least used. The newest values
+//!   may be dirty, and a crash evicts those. Durable data is never evicted: without space, writes fail with [`WriteError::Full`], deletes
+//!   have a reserve of 1/64, and reads continue.
 //! - **H5** Memory has a hard budget. The page cache gets an eighth and rows that await a checkpoint get a quarter, each up to a cap. The
-//!   memory tier gets the rest. It counts keys, content types, values and their overhead, and lends up to half to the write-back cache.
+//!   memory tier gets the rest. It counts keys, content types, values and their overhead, and lends the cache what that needs.
 //!
 //! # Disk failures
 //! - **Power loss.** Writes acknowledged with `AtOnce` survive, and no write set is partly applied. Dirty values are lost. Their older
@@ -49,6 +49,7 @@
 //!   from an unfinished write.
 //! - **Corrupt record.** Reads of that key return [`ReadError::Corrupt`], and are counted. Other keys stay readable. The next write to the
 //!   key, from a client or a peer, replaces the record.
+//! - **Corrupt or missing cache file.** Its entries are misses, and count as losses (C1).
 //! - **Corrupt table structure.** A row found under the wrong key is a corrupt record. Anti-entropy restores rows that went missing (E6).
 //!
 //! # On-disk format, version 2
@@ -60,14 +61,16 @@
 //! | `records` | slot, namespace, kind, key -> record. The kind is one byte, 0 for plain values |
 //! | `names` | namespace, kind, key -> slot, for listings |
 //! | `log` | sequence number -> operation |
-//! | `evictable` | insertion number -> the record's row key |
+//! | `evictable` | insertion number -> the record's row key. Empty once the evictable records have moved to the cache |
 //! | `answers`, `expiry` | stored responses, and their expiry order |
-//! | `facts` | name -> fact |
+//! | `facts` | name -> fact. Also the live bits of the cache files (`eventual/cache/liveness.rs`) |
 //! | `sums` | totals for each slot and for the store |
 //! | `meta` | the format version and the checkpoint mark |
 //!
 //! Values are *sealed*: a format byte, an xxh3 checksum seeded with the row key, and a postcard body. A file of any other version is
 //! rejected on open. Version 1 has no WAL.
+//!
+//! The cache files (`eventual/cache/block.rs`) are in a directory beside that file. It has the file's name followed by `-cache`.
 //!
 //! # Simulation
 //! With [`Medium::Simulated`] and [`Driver::Task`], everything runs inline in one task and in virtual time. A [`SimDisk`] outlives the

@@ -45,13 +45,14 @@ pub struct StoreOptions {
     /// The disk budget in bytes, as the store counts them. The file can be twice as large, because pages are copy-on-write. Durable writes
     /// beyond the budget are rejected (E11).
     pub disk_bytes_max: u64,
-    /// The part of `disk_bytes_max` that is reserved for evictable namespaces. Above it, their oldest records are evicted. It must be less
-    /// than `disk_bytes_max`.
+    /// The part of `disk_bytes_max` that is reserved for evictable namespaces. Above it, their least used records are evicted. It must
+    /// be less than `disk_bytes_max`.
     pub evictable_bytes_max: u64,
     /// The memory budget in bytes. The page cache gets an eighth (at most 8 MiB), rows that await a checkpoint get a quarter (at most 64
     /// MiB), and the memory tier gets the rest.
     pub memory_bytes_max: u64,
-    /// The percentage of the memory tier that may hold dirty values of evictable namespaces. 0 disables the write-back cache.
+    /// The percentage of the memory tier, without the keys of evictable namespaces, that may hold their dirty values. With 0, every write
+    /// goes through the committer.
     pub write_back_percent: u8,
     /// How long shutdown spends flushing dirty values. Any that remain are lost.
     pub write_back_deadline: Duration,
@@ -130,11 +131,6 @@ impl StoreOptions {
     /// The memory tier's budget: what remains after the page cache and the rows that await a checkpoint.
     pub(crate) fn tier_bytes_max(&self) -> u64 {
         self.memory_bytes_max.saturating_sub(2 * self.fresh_bytes_max() + self.page_cache_bytes() as u64).max(self.memory_bytes_max / 2)
-    }
-
-    /// The part of the memory tier's budget that dirty values may use.
-    pub(crate) fn write_back_bytes_max(&self) -> u64 {
-        self.tier_bytes_max() / 100 * u64::from(self.write_back_percent)
     }
 
     /// The size of its rows at which a WAL segment ends. Two segments can be in memory at once.

@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 const SECTOR_BYTES: u64 = 512;
 /// The unit in which the image is stored and space is counted, like a file system block.
 const BLOCK_BYTES: u64 = 4096;
+const MAIN_FILE: u32 = 0;
 
 /// An in-memory disk for simulations. Reads see every write at once, but a power loss may drop or tear unsynced writes.
 ///
@@ -23,12 +24,8 @@ pub struct SimDisk(Arc<Mutex<DiskState>>);
 
 #[derive(Debug, Default, Clone)]
 struct DiskState {
-    /// What reads see.
-    visible: DiskImage,
-    /// What is certain to survive a power loss.
-    synced: DiskImage,
-    /// The changes to `visible` since the last sync.
-    pending: Vec<UnsyncedChange>,
+    /// By number. [`MAIN_FILE`] is the store's own file, and the others are its cache files.
+    files: BTreeMap<u32, SimFile>,
     /// Incremented by each power loss, so that handles from before the crash stop working.
     generation: u64,
     /// The capacity in bytes. `None` means unlimited.
@@ -39,6 +36,16 @@ struct DiskState {
     operations_left: Option<u64>,
     sync_latency: Duration,
     syncs: u64,
+}
+
+#[derive(Debug, Default, Clone)]
+struct SimFile {
+    /// What reads see.
+    visible: DiskImage,
+    /// What is certain to survive a power loss.
+    synced: DiskImage,
+    /// The changes to `visible` since the last sync.
+    pending: Vec<UnsyncedChange>,
 }
 
 #[derive(Debug, Clone)]
@@ -100,7 +107,13 @@ impl SimDisk {
     /// Bytes of blocks in use.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
-        self.lock().visible.used_bytes()
+        self.lock().used_bytes()
+    }
+
+    /// The total length of the store's cache files.
+    #[must_use]
+    pub fn cache_file_bytes(&self) -> u64 {
+        self.lock().files.range(MAIN_FILE + 1..).map(|(_, file)| file.visible.len).sum()
     }
 
     /// Adds `by` to the sync latency of the store's driver.
@@ -120,21 +133,18 @@ impl SimDisk {
 
     /// Flips a bit in the middle of every occurrence of `pattern`, synced or not. Returns the number of occurrences.
     pub fn corrupt(&self, pattern: &[u8]) -> usize {
-        let mut disk = self.lock();
-        let mut bytes = vec![0; usize::try_from(disk.visible.len).unwrap_or(0)];
-        disk.visible.read(0, &mut bytes);
-        let places: Vec<usize> = bytes.windows(pattern.len().max(1)).enumerate().filter(|(_, w)| *w == pattern).map(|(at, _)| at).collect();
-        for &place in &places {
-            let at = place + pattern.len() / 2;
-            disk.damage(at as u64, bytes[at] ^ 0x10);
-        }
-        places.len()
+        self.lock().files.values_mut().map(|file| file.corrupt(pattern)).sum()
     }
 
     /// Returns a handle that is valid until the next crash. Other redb databases can use it too.
     #[must_use]
     pub fn backend(&self) -> impl StorageBackend + use<> {
-        SimBackend { disk: self.clone(), generation: self.lock().generation }
+        self.directory().open(MAIN_FILE)
+    }
+
+    /// Returns a handle to the cache files that is valid until the next crash.
+    pub(crate) fn directory(&self) -> SimDirectory {
+        SimDirectory { disk: self.clone(), generation: self.lock().generation }
     }
 
     fn lock(&self) -> MutexGuard<'_, DiskState> {
@@ -142,18 +152,22 @@ impl SimDisk {
     }
 }
 
-impl DiskState {
+impl SimFile {
     fn after_power_loss(&self, seed: u64) -> Self {
         let mut image = self.synced.clone();
         survive(&mut image, &self.pending, seed);
-        Self {
-            visible: image.clone(),
-            synced: image,
-            generation: self.generation + 1,
-            capacity: self.capacity,
-            sync_latency: self.sync_latency,
-            ..Self::default()
+        Self { visible: image.clone(), synced: image, pending: Vec::new() }
+    }
+
+    fn corrupt(&mut self, pattern: &[u8]) -> usize {
+        let mut bytes = vec![0; usize::try_from(self.visible.len).unwrap_or(0)];
+        self.visible.read(0, &mut bytes);
+        let places: Vec<usize> = bytes.windows(pattern.len().max(1)).enumerate().filter(|(_, w)| *w == pattern).map(|(at, _)| at).collect();
+        for &place in &places {
+            let at = place + pattern.len() / 2;
+            self.damage(at as u64, bytes[at] ^ 0x10);
         }
+        places.len()
     }
 
     fn damage(&mut self, at: u64, byte: u8) {
@@ -170,6 +184,29 @@ impl DiskState {
             }
         }
     }
+}
+
+impl DiskState {
+    fn after_power_loss(&self, seed: u64) -> Self {
+        Self {
+            files: self.files.iter().map(|(number, file)| (*number, file.after_power_loss(seed ^ u64::from(*number) << 32))).collect(),
+            generation: self.generation + 1,
+            capacity: self.capacity,
+            sync_latency: self.sync_latency,
+            ..Self::default()
+        }
+    }
+
+    fn used_bytes(&self) -> u64 {
+        self.files.values().map(|file| file.visible.used_bytes()).sum()
+    }
+
+    fn file(&mut self, number: u32) -> io::Result<&mut SimFile> {
+        if number == MAIN_FILE {
+            return Ok(self.files.entry(number).or_default());
+        }
+        self.files.get_mut(&number).ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
 
     /// Counts one operation towards the scheduled power loss.
     fn count_operation(&mut self) -> io::Result<()> {
@@ -183,38 +220,42 @@ impl DiskState {
         }
     }
 
-    fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&mut self, number: u32, offset: u64, data: &[u8]) -> io::Result<()> {
         self.count_operation()?;
         if let Some(capacity) = self.capacity
-            && self.visible.used_bytes() + self.visible.missing_bytes(offset, data.len() as u64) > capacity
+            && self.used_bytes() + self.file(number)?.visible.missing_bytes(offset, data.len() as u64) > capacity
         {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        self.visible.write(offset, data);
-        self.pending.push(UnsyncedChange::Write { offset, data: data.into() });
+        let file = self.file(number)?;
+        file.visible.write(offset, data);
+        file.pending.push(UnsyncedChange::Write { offset, data: data.into() });
         Ok(())
     }
 
-    fn set_len(&mut self, len: u64) -> io::Result<()> {
+    fn set_len(&mut self, number: u32, len: u64) -> io::Result<()> {
         self.count_operation()?;
-        self.visible.set_len(len);
-        self.pending.push(UnsyncedChange::Len(len));
+        let file = self.file(number)?;
+        file.visible.set_len(len);
+        file.pending.push(UnsyncedChange::Len(len));
         Ok(())
     }
 
-    fn sync(&mut self) -> io::Result<()> {
+    fn sync(&mut self, number: u32) -> io::Result<()> {
         self.count_operation()?;
         self.syncs += 1;
-        let pending = std::mem::take(&mut self.pending);
+        let pending = std::mem::take(&mut self.file(number)?.pending);
         if self.failing_syncs > 0 {
             self.failing_syncs -= 1;
-            survive(&mut self.synced, &pending, self.syncs);
+            let seed = self.syncs;
+            survive(&mut self.file(number)?.synced, &pending, seed);
             return Err(io::Error::other("the simulated disk failed to sync"));
         }
+        let synced = &mut self.file(number)?.synced;
         for change in &pending {
             match change {
-                UnsyncedChange::Write { offset, data } => self.synced.write(*offset, data),
-                UnsyncedChange::Len(len) => self.synced.set_len(*len),
+                UnsyncedChange::Write { offset, data } => synced.write(*offset, data),
+                UnsyncedChange::Len(len) => synced.set_len(*len),
             }
         }
         Ok(())
@@ -329,48 +370,73 @@ impl DiskImage {
     }
 }
 
-/// One process's handle to a [`SimDisk`].
-#[derive(Debug)]
-pub(crate) struct SimBackend {
+/// One process's handle to a [`SimDisk`]. Creating and removing a file is durable at once.
+#[derive(Debug, Clone)]
+pub(crate) struct SimDirectory {
     disk: SimDisk,
     generation: u64,
 }
 
-impl SimBackend {
-    fn with<T>(&self, act: impl FnOnce(&mut DiskState) -> io::Result<T>) -> Result<T, BackendError> {
+impl SimDirectory {
+    fn with<T>(&self, act: impl FnOnce(&mut DiskState) -> io::Result<T>) -> io::Result<T> {
         let mut disk = self.disk.lock();
         if disk.generation != self.generation || disk.operations_left == Some(0) {
-            return Err(BackendError::Io(io::Error::other("the simulated disk lost its power")));
+            return Err(io::Error::other("the simulated disk lost its power"));
         }
-        Ok(act(&mut disk)?)
+        act(&mut disk)
     }
+
+    pub(crate) fn list(&self) -> io::Result<Vec<u32>> {
+        self.with(|disk| Ok(disk.files.keys().copied().filter(|number| *number != MAIN_FILE).collect()))
+    }
+
+    pub(crate) fn open(&self, number: u32) -> SimBackend {
+        SimBackend { directory: self.clone(), number }
+    }
+
+    pub(crate) fn create(&self, number: u32) -> io::Result<SimBackend> {
+        self.with(|disk| Ok(disk.files.insert(number, SimFile::default())))?;
+        Ok(self.open(number))
+    }
+
+    pub(crate) fn remove(&self, number: u32) -> io::Result<()> {
+        self.with(|disk| Ok(disk.files.remove(&number))).map(drop)
+    }
+}
+
+/// One process's handle to a file.
+#[derive(Debug)]
+pub(crate) struct SimBackend {
+    directory: SimDirectory,
+    number: u32,
 }
 
 impl StorageBackend for SimBackend {
     fn len(&self) -> Result<u64, BackendError> {
-        self.with(|disk| Ok(disk.visible.len))
+        Ok(self.directory.with(|disk| Ok(disk.file(self.number)?.visible.len))?)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
-        self.with(|disk| {
-            if offset + out.len() as u64 > disk.visible.len {
+        Ok(self.directory.with(|disk| {
+            let visible = &disk.file(self.number)?.visible;
+            if offset + out.len() as u64 > visible.len {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            disk.visible.read(offset, out);
+            visible.read(offset, out);
             Ok(())
-        })
+        })?)
     }
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {
-        self.with(|disk| disk.set_len(len))
+        Ok(self.directory.with(|disk| disk.set_len(self.number, len))?)
     }
 
     fn sync_data(&self) -> Result<(), BackendError> {
-        self.with(DiskState::sync)
+        Ok(self.directory.with(|disk| disk.sync(self.number))?)
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
-        self.with(|disk| disk.write(offset, data))
+        Ok(self.directory.with(|disk| disk.write(self.number, offset, data))?)
     }
 }
 

@@ -8,7 +8,7 @@ use isochrone_ident::{Hlc, NodeId, Slot, Version};
 use isochrone_replica::internal::{Loss, ObjectChanges, has_several_lives};
 use isochrone_replica::{Causes, Record, Sequence, is_object_version};
 use isochrone_store::internal::ReplicaStore;
-use isochrone_store::{Logged, RequestKey};
+use isochrone_store::{Logged, RequestKey, Store};
 
 use super::log::OperationLog;
 use super::pull::RecordName;
@@ -134,7 +134,9 @@ impl<'a> BatchBuilder<'a> {
         if was_sent && !is_cache {
             return Ok([None, None]);
         }
-        let record = self.log.store.get(slot, ns, *kind, key.as_bytes())?;
+        // Sending a key must not protect it from eviction.
+        let read = if is_cache { Store::peek } else { Store::get };
+        let record = read(&self.log.store, slot, ns, *kind, key.as_bytes())?;
         self.read_bytes += record.as_ref().map_or(0, Record::bytes);
         let mut invalidation = None;
         if is_cache && !local.options.has_planted_bug(Mutation::SkipLostWrites) {

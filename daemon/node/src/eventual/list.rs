@@ -107,7 +107,7 @@ impl ReadPath {
     }
 
     /// Assigns each slot to its nearest live replica.
-    fn assign_slots(&self, view: &ClusterView, ns: &Namespace) -> SlotAssignment {
+    pub(super) fn assign_slots(&self, view: &ClusterView, ns: &Namespace) -> SlotAssignment {
         let mut nearest: BTreeMap<Vec<NodeId>, Option<NodeId>> = BTreeMap::new();
         let mut assignment = SlotAssignment::new();
         for slot in Slot::all() {

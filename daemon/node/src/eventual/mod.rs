@@ -6,6 +6,7 @@ mod batch_commit;
 mod change_order;
 pub(crate) mod cluster_watermarks;
 pub(crate) mod copies;
+mod count;
 pub(crate) mod find;
 pub(crate) mod idle_streams;
 pub(crate) mod list;

@@ -5,6 +5,7 @@ use isochrone_gossip::ServiceId;
 use isochrone_pins::MessagePins;
 use isochrone_pins::StreamKind::{Call, Channel};
 
+use super::count::CountRequest;
 use super::repair::messages::{CompareRequest, CompareResponse};
 use super::revalidation::CacheProgress;
 use super::revalidation::listing::{RevalidationRequest, VersionPage};
@@ -31,4 +32,5 @@ fn m3_messages_keep_their_bytes() {
         .message::<VersionPage>("version-page", [])
         .message::<CacheProgress>("progress", [])
         .check("revalidation");
+    MessagePins::default().exchange::<CountRequest, Option<u64>>("count", Call(COUNT.0)).check("count");
 }

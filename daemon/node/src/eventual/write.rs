@@ -253,7 +253,7 @@ impl WritePath {
     }
 }
 
-/// Finishes the writes that the write-back cache has registered.
+/// Finishes the direct writes to the cache that a commit has registered.
 pub(crate) struct WriteRegistrar(pub(crate) std::sync::Weak<WritePath>);
 
 impl isochrone_store::Registrar for WriteRegistrar {

@@ -2,9 +2,13 @@
 //!
 //! Keys are listed in order, and a cursor is a number. So each daemon remembers the last key of the cursors that it has issued. A
 //! cursor names its daemon, because a client's next connection may lead to another one.
+//!
+//! Fetching a page costs about as much for ten keys as for hundreds, so an iteration reads ahead. Like any `SCAN`, it may miss a key that
+//! is added, or return one that is removed, after it has begun.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -12,6 +16,7 @@ use isochrone_command::{Level, ListCommand, ListPage, Refusal, SessionToken};
 use isochrone_config::Mode;
 use isochrone_ident::{Key, Kind, Namespace, NodeId, lock};
 use isochrone_redis::ValueType;
+use isochrone_replica::Session;
 use tokio::time::Instant;
 
 use super::keyspace::KeyRouter;
@@ -24,6 +29,10 @@ const CURSORS_MAX: usize = 65_536;
 const RANDOM_BITS: u32 = 40;
 const PAGE_KEYS_MAX: usize = 4096;
 const CONCURRENT_READS: usize = 64;
+const READ_AHEAD_KEYS: usize = 1024;
+/// The number of iterations that can have keys read ahead, and for how long those are used.
+const READ_AHEADS_MAX: usize = 16;
+const READ_AHEAD_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// What a batch wants to have listed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,16 +53,43 @@ pub(super) struct Listing {
     pub(super) cursor: u64,
 }
 
+/// Consecutive keys of a database.
+struct KeyRun {
+    /// In order.
+    keys: VecDeque<Key>,
+    /// The last key that was examined, or `None` at the end of the keys.
+    through: Option<Key>,
+    listed_at: Instant,
+}
+
+/// The next request of an iteration: its cursor, the database's number, and the prefix.
+type NextPage = (u64, u32, Bytes);
+
 /// The most recently issued cursors.
 #[derive(Default)]
 pub(super) struct ScanCursors {
     positions: BTreeMap<u64, Key>,
     oldest_first: VecDeque<u64>,
+    /// Oldest first.
+    read_aheads: VecDeque<(NextPage, KeyRun)>,
 }
 
 impl ScanCursors {
     pub(super) fn position(&self, cursor: u64) -> Option<Key> {
         self.positions.get(&cursor).cloned()
+    }
+
+    fn take_read_ahead(&mut self, page: &NextPage) -> Option<KeyRun> {
+        self.read_aheads.retain(|(_, run)| run.listed_at.elapsed() < READ_AHEAD_AGE_MAX);
+        let index = self.read_aheads.iter().position(|(next, _)| next == page)?;
+        self.read_aheads.remove(index).map(|(_, run)| run)
+    }
+
+    fn keep_read_ahead(&mut self, page: NextPage, run: KeyRun) {
+        if self.read_aheads.len() == READ_AHEADS_MAX {
+            self.read_aheads.pop_front();
+        }
+        self.read_aheads.push_back((page, run));
     }
 
     fn insert(&mut self, cursor: u64, position: Key) {
@@ -71,25 +107,22 @@ const fn tag_of(node: NodeId) -> u64 {
 
 impl RedisPath {
     pub(super) async fn list(self: &Arc<Self>, router: KeyRouter<'_>, request: &ListingRequest) -> Result<Listing, Refusal> {
-        let (prefix, cursor, count) = match request {
-            ListingRequest::Page { prefix, cursor, count, .. } => (prefix.clone(), *cursor, *count as u64),
-            ListingRequest::Count => (Bytes::new(), 0, u64::MAX),
+        let ListingRequest::Page { prefix, cursor, count, with_types } = request.clone() else {
+            return Ok(Listing { count: self.count_keys(router).await?, ..Listing::default() });
         };
         let after = if cursor == 0 { None } else { Some(self.cursor_position(router.view, cursor).await?) };
-        let mut listing = Listing { through: after.clone(), after, ..Listing::default() };
-        loop {
-            let limit = (count - listing.count).min(PAGE_KEYS_MAX as u64) as usize;
-            let (keys, through) = self.list_database(router, &prefix, listing.through.take(), limit).await?;
-            (listing.count, listing.through) = (listing.count + keys.len() as u64, through);
-            if *request != ListingRequest::Count {
-                listing.keys.extend(keys.into_iter().map(|key| (key, ValueType::String)));
-            }
-            if listing.count >= count || listing.through.is_none() {
-                break;
-            }
-            tokio::task::yield_now().await;
-        }
-        if matches!(request, ListingRequest::Page { with_types: true, .. }) {
+        let read_ahead = lock(&self.state.cursors).take_read_ahead(&(cursor, router.database.number, prefix.clone()));
+        let mut run = match read_ahead.filter(|run| run.keys.len() >= count || run.through.is_none()) {
+            Some(run) => run,
+            // Many clients request only one page.
+            None if cursor == 0 => self.list_run(router, &prefix, None, count).await?,
+            None => self.list_run(router, &prefix, after.clone(), count.max(READ_AHEAD_KEYS)).await?,
+        };
+        let page = run.keys.drain(..count.max(1).min(run.keys.len()));
+        let keys: BTreeMap<Key, ValueType> = page.map(|key| (key, ValueType::String)).collect();
+        let through = if run.keys.is_empty() { run.through.clone() } else { keys.keys().next_back().cloned() };
+        let mut listing = Listing { count: keys.len() as u64, keys, after, through, cursor: 0 };
+        if with_types {
             let type_of = |key: Key| async move {
                 let loaded = router.read(self, &key, Instant::now() + BATCH_TIMEOUT).await?;
                 Ok::<_, Refusal>(loaded.entry.map(|entry| (key, entry.value.value_type())))
@@ -101,9 +134,63 @@ impl RedisPath {
         if let Some(through) = listing.through.clone() {
             let random = xxhash_rust::xxh3::xxh3_64(&self.state.seed().to_le_bytes()) >> (64 - RANDOM_BITS);
             listing.cursor = tag_of(self.local.id()) << RANDOM_BITS | random | 1;
-            lock(&self.state.cursors).insert(listing.cursor, through);
+            let mut cursors = lock(&self.state.cursors);
+            cursors.insert(listing.cursor, through);
+            if !run.keys.is_empty() {
+                cursors.keep_read_ahead((listing.cursor, router.database.number, prefix), run);
+            }
         }
         Ok(listing)
+    }
+
+    /// Lists at least `count` keys, or all that remain.
+    async fn list_run(
+        self: &Arc<Self>,
+        router: KeyRouter<'_>,
+        prefix: &Bytes,
+        after: Option<Key>,
+        count: usize,
+    ) -> Result<KeyRun, Refusal> {
+        let mut run = KeyRun { keys: VecDeque::new(), through: after, listed_at: Instant::now() };
+        loop {
+            let limit = (count - run.keys.len()).min(PAGE_KEYS_MAX);
+            let (keys, through) = self.list_database(router, prefix, run.through.take(), limit).await?;
+            run.keys.extend(keys);
+            run.through = through;
+            if run.keys.len() >= count || run.through.is_none() {
+                return Ok(run);
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// A cache is counted by its replicas. Any other database is listed.
+    async fn count_keys(self: &Arc<Self>, router: KeyRouter<'_>) -> Result<u64, Refusal> {
+        let ns = &router.database.namespace;
+        if router.database.strong_keys.is_none()
+            && router.view.is_evictable(ns)
+            && let Some(count) = Box::pin(self.reads.count(router.view, ns, self.own_writes(), self.local.options.read_deadline)).await
+        {
+            return Ok(count);
+        }
+        let mut count = 0;
+        let mut after = None;
+        loop {
+            let run = self.list_run(router, &Bytes::new(), after, PAGE_KEYS_MAX).await?;
+            count += run.keys.len() as u64;
+            after = run.through;
+            if after.is_none() {
+                return Ok(count);
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// The writes of this daemon's clients. The replica that lists a slot need not be its home, so it first waits for them.
+    fn own_writes(&self) -> Session {
+        let mut session = lock(&self.state.forwarded).clone();
+        session.note(self.local.id(), self.local.stamps.last());
+        session
     }
 
     async fn cursor_position(&self, view: &ClusterView, cursor: u64) -> Result<Key, Refusal> {
@@ -117,7 +204,7 @@ impl RedisPath {
         position.ok_or(Refusal::CursorInvalid { detail: "it is unknown or too old, or its daemon is unreachable; start again at 0".into() })
     }
 
-    /// The next keys of a database, and the last key that was examined unless the end was reached.
+    /// The next keys of a database in order, and the last key that was examined unless the end was reached.
     async fn list_database(
         self: &Arc<Self>,
         router: KeyRouter<'_>,
@@ -134,6 +221,7 @@ impl RedisPath {
         }
         let through = ends.into_iter().min();
         keys.retain(|key| through.as_ref().is_none_or(|through| key <= through));
+        keys.sort_unstable();
         Ok((keys, through))
     }
 
@@ -159,10 +247,7 @@ impl RedisPath {
         if spec.mode == Mode::Strong {
             return Box::pin(self.strong_path.list_strong(command(Level::Strong, None))).await;
         }
-        // The replica that lists a slot need not be its home, so it first waits for this daemon's clients' writes.
-        let mut session = lock(&self.state.forwarded).clone();
-        session.note(self.local.id(), self.local.stamps.last());
-        let token = SessionToken::new(self.reads.sessions.token(session)).ok();
+        let token = SessionToken::new(self.reads.sessions.token(self.own_writes())).ok();
         match Box::pin(self.reads.list(view, spec, command(Level::Local, token))).await {
             Err(_) => Box::pin(self.reads.list(view, spec, command(Level::Local, None))).await,
             page => page,

@@ -222,7 +222,7 @@ impl RedisPath {
         Received { from_all: self.watermarks.complete_through(), from_replicas }
     }
 
-    /// Stores an evictable key's record without waiting, if the write-back cache accepts it. That settles `issued`.
+    /// Stores an evictable key's record without waiting, if the cache accepts it. That settles `issued`.
     fn put_in_memory(&self, loaded: &LoadedKey<'_>, issued: Version) -> bool {
         let LoadedKey { spec, slot, key, stored, record: Some(record), .. } = loaded else { return false };
         let write = CachedWrite { slot: *slot, ns: &spec.name, key, record, includes: *stored, issued: issued.hlc };

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::messages::RedisRequest;
 use super::{BATCH_TIMEOUT, RedisPath};
 
-/// The interval between checks of whether the write-back cache has logged the writes.
+/// The interval between checks of whether the direct writes to the cache have been logged.
 const LOG_POLL: Duration = Duration::from_millis(1);
 
 impl RedisPath {

@@ -4,6 +4,7 @@
 //!   bootstrap, `upgrade finish`, another member --> stage (a fact in the store) --> patches in the write-ahead log
 //!                                                                               --> idempotency key scope (`retries`)
 //!                                                                               --> Redis commands, and the C rules
+//!                                                                               --> cache files
 //! ```
 //!
 //! The stage is not in the council's log, because an older daemon could not apply a command that it does not know.
@@ -22,11 +23,12 @@ use isochrone_council::{Council, CouncilId};
 use isochrone_edge::{OperatorRefusal, UpgradeReport, UpgradeState};
 use isochrone_gossip::{Call, CallError, Mesh, PeerBytes, Refused};
 use isochrone_ident::{NodeId, WallClock, WallMicros, lock};
+use isochrone_store::internal::ReplicaStore;
 use isochrone_store::{Durability, FactKey, Store, WriteError, WriteSet};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::retries::IdempotentRequest;
-use self::stage::{CACHE_RULES, FORMAT_MAX, PATCHES_AND_SCOPED_KEYS, REDIS_OBJECTS, UpgradeStage};
+use self::stage::{CACHE_FILES, CACHE_RULES, FORMAT_MAX, PATCHES_AND_SCOPED_KEYS, REDIS_OBJECTS, UpgradeStage};
 use crate::cluster::identity::{self, IdentityError};
 use crate::options::NodeOptions;
 use crate::wire::{self, NO_SERVICE};
@@ -208,6 +210,7 @@ impl FormatGate {
 
 fn activate_stage(store: &Store, stage: UpgradeStage) {
     store.allow_patches(stage.format >= PATCHES_AND_SCOPED_KEYS);
+    store.allow_cache_files(stage.format >= CACHE_FILES);
     metrics::gauge!("isochrone_node_cluster_format").set(stage.format);
 }
 

@@ -9,8 +9,10 @@ pub(super) const PATCHES_AND_SCOPED_KEYS: u32 = 2;
 pub(super) const REDIS_OBJECTS: u32 = 3;
 /// The first cluster format with the messages and object parts of the C rules.
 pub(super) const CACHE_RULES: u32 = 4;
+/// The first cluster format in which evictable keys are stored in cache files.
+pub(super) const CACHE_FILES: u32 = 5;
 /// The highest cluster format that this build can write.
-pub(super) const FORMAT_MAX: u32 = 4;
+pub(super) const FORMAT_MAX: u32 = 5;
 
 /// The upgrade state, which is stored and sent to the other members. Each field only grows, so members converge in any message order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

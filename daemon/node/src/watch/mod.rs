@@ -171,6 +171,17 @@ impl WatchService {
         self.watches.eventual.note(changed.iter().filter(is_own).map(|change| (&change.ns, noted(change))));
     }
 
+    /// Logs the expired values that a full cache has evicted before the sweep reached them.
+    pub(crate) fn note_evicted_expired(&self, expired: &[Changed]) {
+        let view = self.local.view.load();
+        let at = Hlc::at(self.local.now());
+        let is_own = |change: &&Changed| {
+            change.kind == Kind::Value && view.namespace(&change.ns).is_some_and(|spec| view.reads_here(spec, change.slot))
+        };
+        let noted = |change: &Changed| ChangeRecord { key: change.key.clone(), version: change.version, at, is_expiry: true };
+        self.watches.eventual.note(expired.iter().filter(is_own).map(|change| (&change.ns, noted(change))));
+    }
+
     /// Logs the expired and flushed values among those that the sweep has reached. They will soon be collected, so this is the last chance to notify
     /// watchers.
     pub(crate) fn note_expired(&self, slot: Slot, entries: &[Entry], now: WallMicros) {

@@ -87,6 +87,8 @@ pub(crate) const REDIS: ServiceId = ServiceId(50);
 pub(crate) const REVALIDATE: ServiceId = ServiceId(51);
 /// The receiver's system time (E4). The request is empty. Earlier releases refuse it.
 pub(crate) const CLOCK: ServiceId = ServiceId(52);
+/// The number of a cache's keys in some slots. Releases before cluster format 5 refuse it.
+pub(crate) const COUNT: ServiceId = ServiceId(53);
 
 /// Watermarks that hold for every receiver: of one member, or the minimum of several.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,7 +6,7 @@
 use isochrone_ident::{Kind, Namespace, Slot};
 use isochrone_replica::Record;
 
-use super::memory::{BorrowedName, CacheMiss};
+use super::memory::BorrowedName;
 use crate::{ReadError, Store};
 
 /// About as many misses as a processor can have outstanding.
@@ -27,9 +27,9 @@ impl Store {
     /// # Errors
     /// [`ReadError`].
     pub fn get_uncontended(&self, slot: Slot, ns: &Namespace, key: &[u8]) -> Result<Option<Record>, ReadError> {
-        let (name, memory) = (BorrowedName::new(ns, Kind::Value, key), &self.shared.memory);
-        let dirty = self.shared.write_back.find(slot, name, &CacheMiss::default(), memory);
-        let Some(record) = dirty.map(Some).or_else(|| memory.lookup_in_stripe(name)) else { return self.get(slot, ns, Kind::Value, key) };
+        let name = BorrowedName::new(ns, Kind::Value, key);
+        let dirty = || self.shared.cache.get_dirty(slot, name).map(Some);
+        let Some(record) = self.shared.memory.lookup_in_stripe(name).or_else(dirty) else { return self.get(slot, ns, Kind::Value, key) };
         self.shared.meters.hits.increment(1);
         Ok(record)
     }
@@ -38,6 +38,6 @@ impl Store {
     pub fn prefetch(&self, ns: &Namespace, keys: &[(Slot, &[u8])]) {
         let names: PrefetchList<_> =
             keys.iter().take(PREFETCH_KEYS).map(|(slot, key)| (*slot, BorrowedName::new(ns, Kind::Value, key))).collect();
-        self.shared.memory.prefetch(self.shared.write_back.prefetch(&names).into_iter());
+        self.shared.cache.prefetch(&self.shared.memory.prefetch(&names));
     }
 }

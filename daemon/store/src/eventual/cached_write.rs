@@ -1,13 +1,18 @@
-//! Writes of one value to the write-back cache, without the allocations of a write set and its callback.
+//! Direct writes: values of evictable namespaces that go to the cache without waiting for the committer.
+
+use std::ops::Bound::{Included, Unbounded};
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version};
 use isochrone_replica::{Record, Sequence};
 
+use super::cache::{NamespaceState, PendingWrite, is_cacheable};
 use super::job::CommitListener;
 use super::memory::BorrowedName;
-use super::write_back::{PendingWrite, is_cacheable};
-use crate::{FactKey, Store};
+use super::tables::RowTable;
+use crate::codec::{name_row, namespace_of_name, record_row};
+use crate::{Durability, FactKey, OnEnded, Placed, Store, Write, WriteSet};
 
 /// A local write of a value in an evictable namespace.
 #[derive(Debug, Clone, Copy)]
@@ -26,7 +31,7 @@ pub struct CachedWrite<'a> {
     pub issued: Hlc,
 }
 
-/// Takes part in each commit that registers values of the write-back cache. It runs on the committer's thread, so it must not block.
+/// Takes part in each commit that registers direct writes. It runs on the committer's thread, so it must not block.
 pub trait Registrar: Send + Sync {
     /// Whether the values must be appended to the operation log. They are readable by the time of this call.
     fn needs_log(&self) -> bool;
@@ -44,16 +49,103 @@ impl Store {
         let _ = self.shared.registrar.set(registrar);
     }
 
+    /// Puts a set of values in the cache and returns at once. They are readable immediately.
+    ///
+    /// This is for data that may be lost (E11): [`crate::Durability::Relaxed`] sets of whole values in evictable namespaces, without
+    /// responses to store. The values are flushed to disk some seconds later, or when memory is low. A crash before that loses them as if
+    /// they were evicted.
+    ///
+    /// Some milliseconds later, a commit appends them to the operation log if the set asks for that, notifies the observer, and calls the
+    /// callback from `ended`, as in [`Store::commit_then`].
+    ///
+    /// # Errors
+    /// Returns the set, unapplied, if it does not qualify or the cache is full. The caller should commit it normally.
+    pub fn commit_in_memory(&self, set: WriteSet, ended: impl FnOnce() -> OnEnded) -> Result<(), WriteSet> {
+        let cache = &self.shared.cache;
+        let is_value = |placed: &Placed| {
+            placed.evictable && placed.kind == Kind::Value && matches!(&placed.write, Write::Merge(record) if is_cacheable(record))
+        };
+        let may_be_lost = set.durability == Durability::Relaxed && set.answers.is_empty() && set.learned.is_empty();
+        if !may_be_lost || set.entries.is_empty() || !set.entries.iter().all(is_value) || !cache.has_capacity_for(set.bytes()) {
+            return Err(set);
+        }
+        let put_all = || {
+            for Placed { slot, ns, kind, key, write, .. } in &set.entries {
+                if let Write::Merge(record) = write {
+                    cache.put(*slot, BorrowedName::new(ns, *kind, key.as_bytes()), record, None, set.log);
+                }
+            }
+        };
+        if !self.write_directly(set.entries.iter().map(|placed| (placed.slot, &placed.ns, &placed.key)), put_all) {
+            return Err(set);
+        }
+        let mut pending = Vec::with_capacity(set.entries.len());
+        for Placed { slot, ns, key, .. } in set.entries {
+            pending.push(PendingWrite { slot, ns, key, ended: CommitListener::none(), issued: None });
+        }
+        if let Some(last) = pending.last_mut() {
+            last.ended = CommitListener::of(ended());
+        }
+        cache.pending.push(pending, set.facts);
+        Ok(())
+    }
+
     /// Like [`Store::commit_in_memory`] for one logged value. Returns `false` if the caller must commit it normally.
     #[must_use]
     pub fn put_in_memory(&self, CachedWrite { slot, ns, key, record, includes, issued }: CachedWrite<'_>) -> bool {
-        let write_back = &self.shared.write_back;
-        let is_accepted = is_cacheable(record) && write_back.has_room_for((key.as_bytes().len() + record.bytes()) as u64);
-        if is_accepted {
-            write_back.put(slot, BorrowedName::new(ns, Kind::Value, key.as_bytes()), (record, includes), true, &self.shared.memory);
-            let pending = PendingWrite { slot, ns: ns.clone(), key: key.clone(), ended: CommitListener::none(), issued: Some(issued) };
-            write_back.enqueue([pending], Vec::new());
+        let cache = &self.shared.cache;
+        if !is_cacheable(record) || !cache.has_capacity_for((key.as_bytes().len() + record.bytes()) as u64) {
+            return false;
         }
-        is_accepted
+        let put = || cache.put(slot, BorrowedName::new(ns, Kind::Value, key.as_bytes()), record, includes, true);
+        if !self.write_directly([(slot, ns, key)].into_iter(), put) {
+            return false;
+        }
+        let pending = PendingWrite { slot, ns: ns.clone(), key: key.clone(), ended: CommitListener::none(), issued: Some(issued) };
+        cache.pending.push([pending], Vec::new());
+        true
+    }
+
+    /// Calls `write` if none of the keys is in the tables or can get there meanwhile. Returns whether it did.
+    fn write_directly<'k>(&self, keys: impl Iterator<Item = (Slot, &'k Namespace, &'k Key)> + Clone, write: impl FnOnce()) -> bool {
+        if !self.shared.may_cache.load(Ordering::Acquire) {
+            return false;
+        }
+        let namespaces = &self.shared.cache.namespaces;
+        'check: loop {
+            let states = namespaces.read();
+            for (slot, ns, key) in keys.clone() {
+                match states.get(ns).copied().unwrap_or_default() {
+                    NamespaceState { is_closed: true, .. } => return false,
+                    NamespaceState { has_rows: Some(true), .. } if self.may_have_row(slot, ns, key) => return false,
+                    NamespaceState { has_rows: Some(_), .. } => {}
+                    NamespaceState { has_rows: None, .. } => {
+                        drop(states);
+                        namespaces.record_check(ns, self.may_have_rows(ns));
+                        continue 'check;
+                    }
+                }
+            }
+            write();
+            return true;
+        }
+    }
+
+    fn may_have_row(&self, slot: Slot, ns: &Namespace, key: &Key) -> bool {
+        let mut row = Vec::new();
+        record_row(slot, ns, Kind::Value, key.as_bytes(), &mut row);
+        !matches!(self.shared.layers().get(RowTable::Records, &row), Ok(None))
+    }
+
+    /// Whether the tables may have a key of the namespace.
+    pub(crate) fn may_have_rows(&self, ns: &Namespace) -> bool {
+        let mut first = Vec::new();
+        name_row(ns, Kind::Value, b"", &mut first);
+        let layers = self.shared.layers();
+        match layers.range(RowTable::Names, (Included(&first), Unbounded)).and_then(|mut rows| rows.next().transpose()) {
+            Ok(None) => false,
+            Ok(Some((name, _))) => namespace_of_name(name.value()).map_or(true, |(found, ..)| found == *ns),
+            Err(_) => true,
+        }
     }
 }

@@ -11,26 +11,24 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use isochrone_ident::{SLOTS, Slot, WallMicros};
+use isochrone_ident::WallMicros;
 use isochrone_replica::Sequence;
 use tokio::select;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::cache::{CacheKeeper, ClaimedWrite, Evictions, PendingFacts, StagedChanges};
 use super::digests::DigestCounting;
 use super::engine::{EventualCheckpointer, EventualEngine, EventualSegment};
 use super::frames;
 use super::job::{AppliedJob, CommitJob, JobResponse};
 use super::layers::RowLayer;
 use super::losses::LOSSES;
-use super::memory::BorrowedName;
 use super::shared::EventualShared;
-use super::stats::SlotTotals;
 use super::tables::{EventualSums, RowTable, write_sums};
-use super::work::{CLEANUP_ROWS_MAX, CommitChanges, CommitWork, CommitterState, Registration};
-use super::write_back::{ClaimedWrite, PendingFacts};
-use super::write_set::{Changed, Committed, Outcome, Placed, Write};
+use super::work::{CommitChanges, CommitWork, CommitterState};
+use super::write_set::{Changed, Committed, Outcome};
 use crate::disk::{DiskHealth, is_full};
 use crate::log::checkpoint::{CheckpointRunner, StorageFailure};
 use crate::log::wal::{self, WriteAheadLog, new_frame};
@@ -43,39 +41,31 @@ const UNSYNCED_BYTES_MAX: usize = 4 << 20;
 /// instead of all stalling until the checkpoint ends.
 const BACKPRESSURE_DELAY_MAX: Duration = Duration::from_millis(100);
 
-/// How long after the first pending write-back value a commit starts. Values written in the meantime share that commit.
+/// How long after the first direct write a commit starts. Values written in the meantime share that commit.
 const REGISTER_DELAY: Duration = Duration::from_millis(1);
-/// The period of background flushes of dirty values. The clock hand completes a pass in a second and flushes about 2,000 values a second,
-/// which costs 5 % of a core.
-const WRITE_BACK_PERIOD: Duration = Duration::from_millis(50);
-const WRITE_BACK_BATCH: usize = 100;
-/// With more writes than this in a period, the flushes cannot keep up anyway, and most flushed values are soon written again. Fewer are
-/// flushed until the load falls.
-const BUSY_WRITES: usize = 5 * WRITE_BACK_BATCH;
-const BUSY_WRITE_BACK_BATCH: usize = WRITE_BACK_BATCH / 5;
-const SLOTS_AT_ONCE: usize = SLOTS as usize / 20;
 
 /// The work of one group commit.
 struct CommitBatch {
     jobs: Vec<CommitJob>,
-    /// The writes to the write-back cache that this commit registers.
+    /// The direct writes that this commit registers.
     claimed: Vec<ClaimedWrite>,
     facts: PendingFacts,
-    /// The dirty values that this commit flushes.
-    to_flush: Vec<Placed>,
 }
 
-/// The inputs to a commit's cleanup step.
+/// What a commit reads once, so that it has the same effect if it is applied again.
 #[derive(Debug, Clone, Copy)]
-struct CleanupInputs {
+struct CommitInputs {
     trim_through: Sequence,
     now: WallMicros,
+    may_cache: bool,
+    should_migrate: bool,
 }
 
 /// A batch that has been applied but is not visible yet.
 struct AppliedBatch {
     results: Vec<AppliedJob>,
-    registrations: Vec<Option<Registration>>,
+    /// The highest position in the operation log that a direct write got.
+    last_registered: Option<Sequence>,
     changes: CommitChanges,
     /// Whether cleanup work remains.
     needs_cleanup: bool,
@@ -114,6 +104,7 @@ pub(crate) struct EventualCommitter {
     tables_health: Arc<DiskHealth>,
     log_syncs: u64,
     state: CommitterState,
+    keeper: CacheKeeper,
     logged: frames::LoggedRecords,
     counting: DigestCounting,
     /// The time of the oldest unsynced commit.
@@ -124,12 +115,8 @@ pub(crate) struct EventualCommitter {
     full_until: Option<Instant>,
     failed: Option<String>,
     needs_cleanup: bool,
-    /// When to register the pending writes of the write-back cache.
+    /// When to register the pending direct writes.
     register_at: Option<Instant>,
-    /// When to flush the next dirty values.
-    write_back_at: Option<Instant>,
-    /// The writes to the write-back cache since the last flush.
-    recent_writes: usize,
     is_closing: bool,
 }
 
@@ -138,6 +125,7 @@ impl EventualCommitter {
         engine: EventualEngine,
         wal: WriteAheadLog,
         state: CommitterState,
+        keeper: CacheKeeper,
         shared: Arc<EventualShared>,
         options: StoreOptions,
         queue: mpsc::Receiver<CommitJob>,
@@ -153,6 +141,7 @@ impl EventualCommitter {
             tables_health,
             log_syncs: 0,
             state,
+            keeper,
             logged: frames::LoggedRecords::default(),
             counting: DigestCounting::new(options.digest_key),
             options,
@@ -162,14 +151,13 @@ impl EventualCommitter {
             failed: None,
             needs_cleanup: false,
             register_at: None,
-            write_back_at: None,
-            recent_writes: 0,
             is_closing: false,
         }
     }
 
     /// Runs until the store is closed or its last handle is dropped.
     pub(crate) async fn run(mut self) {
+        self.update_meters();
         while let Some(mut jobs) = self.next().await {
             let close = take_close(&mut jobs);
             if close.is_none() || !jobs.is_empty() {
@@ -215,7 +203,8 @@ impl EventualCommitter {
         let full_until = self.full_until;
         let due = |at: Instant| at.max(full_until.unwrap_or(at));
         let sync_at = self.unsynced_since.map(|since| due(since + self.options.sync_interval));
-        let (register_at, write_back_at) = (self.register_at.map(due), self.write_back_at.map(due));
+        let register_at = self.register_at.map(due);
+        let flush_at = self.keeper.flush_at().map(due);
         let settle_at =
             self.segment_started.filter(|_| !self.checkpoints.is_in_progress()).map(|since| since + self.options.settle_interval);
         let has_failed = self.failed.is_some();
@@ -225,8 +214,8 @@ impl EventualCommitter {
             progress = self.checkpoints.progress(), if !has_failed => progress,
             () = until(sync_at), if !has_failed => return WakeReason::Due,
             () = until(register_at), if !has_failed => return WakeReason::Due,
-            () = until(write_back_at), if !has_failed => return WakeReason::Due,
-            () = self.shared.write_back.wait_for_pending(), if register_at.is_none() && !has_failed => {
+            () = until(flush_at), if !has_failed => return WakeReason::Due,
+            () = self.shared.cache.pending.wait_for_pending(), if register_at.is_none() && !has_failed => {
                 self.register_at = Some(Instant::now() + REGISTER_DELAY);
                 return WakeReason::BackgroundWork;
             }
@@ -242,7 +231,7 @@ impl EventualCommitter {
 
     /// Builds the digests (E6) until a job arrives, all rows are counted, or other work is due.
     async fn count_while_idle(&mut self) -> Option<CommitJob> {
-        while self.counting.is_running() && !self.needs_cleanup && !self.is_sync_due() && !self.shared.write_back.has_pending() {
+        while self.counting.is_running() && !self.needs_cleanup && !self.is_sync_due() && self.shared.cache.pending.is_empty() {
             match self.queue.try_recv() {
                 Ok(job) => return Some(job),
                 Err(mpsc::error::TryRecvError::Disconnected) => return None,
@@ -268,100 +257,100 @@ impl EventualCommitter {
         jobs
     }
 
-    /// Commits a batch together with any write-back work, and sends the responses.
+    /// Commits a batch together with the pending direct writes, maintains the cache, and sends the responses.
     async fn commit(&mut self, jobs: Vec<CommitJob>, sync: bool) {
         if let Some(error) = self.refusal() {
             jobs.into_iter().for_each(|job| job.refuse(error.clone()));
             return;
         }
-        let (mut claimed, mut facts) = self.shared.write_back.claim_pending();
+        self.register_at = None;
+        let (mut claimed, mut facts) = self.keeper.claim_pending();
         if let Some(registrar) = self.shared.registrar.get().filter(|_| !claimed.is_empty()) {
             facts.extend(registrar.facts());
             if !registrar.needs_log() {
                 claimed.iter_mut().filter_map(|claimed| claimed.value.as_mut()).for_each(|value| value.is_unlogged = false);
             }
         }
-        self.recent_writes += claimed.len();
-        let batch = CommitBatch { jobs, claimed, facts, to_flush: self.due_for_flush() };
+        let batch = CommitBatch { jobs, claimed, facts };
         match self.try_commit(&batch, sync).await {
-            Ok((results, registrations)) => {
-                self.release(batch.claimed, &registrations, &batch.to_flush);
+            Ok((results, last_registered)) => {
+                self.notify_direct_writers(batch.claimed, last_registered);
+                self.maintain_cache().await;
                 batch.jobs.into_iter().zip(results).filter_map(|(job, applied)| job.into_response(applied)).for_each(JobResponse::send);
             }
             Err(failure) => self.fail_batch(batch, failure),
         }
     }
 
-    /// Returns the dirty values to flush in this commit.
-    fn due_for_flush(&mut self) -> Vec<Placed> {
-        let write_back = &self.shared.write_back;
-        self.register_at = None;
-        if self.is_closing || write_back.is_nearly_full() {
-            // Two passes, because the hand only takes values that it has passed before.
-            return write_back.due(CLEANUP_ROWS_MAX, 2 * usize::from(SLOTS));
-        }
-        if write_back.is_empty() {
-            self.write_back_at = None;
-            return Vec::new();
-        }
-        let now = Instant::now();
-        let next = now + WRITE_BACK_PERIOD;
-        if *self.write_back_at.get_or_insert(next) > now {
-            return Vec::new();
-        }
-        self.write_back_at = Some(next);
-        let is_busy = std::mem::take(&mut self.recent_writes) > BUSY_WRITES;
-        write_back.due(if is_busy { BUSY_WRITE_BACK_BATCH } else { WRITE_BACK_BATCH }, SLOTS_AT_ONCE)
-    }
-
-    /// Updates the write-back cache for the values that a commit registered or flushed, and notifies their listeners.
-    fn release(&self, claimed: Vec<ClaimedWrite>, registrations: &[Option<Registration>], flushed: &[Placed]) {
-        let write_back = &self.shared.write_back;
-        for placed in flushed {
-            if let Write::Merge(record) = &placed.write {
-                write_back.remove(placed.slot, BorrowedName::new(&placed.ns, placed.kind, placed.key.as_bytes()), record.version);
-            }
-        }
-        self.shared.memory.lend(write_back.totals().bytes);
-        let last = registrations
-            .iter()
-            .filter_map(|registration| if let Some(Registration::Taken(logged, _)) = registration { *logged } else { None })
-            .max();
+    fn notify_direct_writers(&self, claimed: Vec<ClaimedWrite>, last: Option<Sequence>) {
         if let Some(registrar) = self.shared.registrar.get().filter(|_| !claimed.is_empty()) {
             registrar.registered(last, &mut claimed.iter().filter_map(|claimed| claimed.pending.issued));
         }
         // The first listener gets the highest new sequence number, so that the end of the log is known before any write counts as logged.
         let mut committed: Result<Committed, WriteError> =
             Ok(Committed { outcomes: last.map(Outcome::logged).into_iter().collect(), earlier: None });
-        for (ClaimedWrite { mut pending, value }, registration) in claimed.into_iter().zip(registrations) {
-            match (registration, value) {
-                (Some(Registration::Outdated), Some(value)) => {
-                    write_back.remove(pending.slot, pending.name(), value.version);
-                }
-                (Some(Registration::Taken(_, version)), Some(value)) if !value.is_authoritative => {
-                    write_back.mark_authoritative(&pending, *version);
-                }
-                _ => {}
-            }
+        for ClaimedWrite { mut pending, .. } in claimed {
             if pending.ended.notify(&committed) {
                 committed = Ok(Committed::default());
             }
         }
     }
 
-    async fn try_commit(
-        &mut self,
-        batch: &CommitBatch,
-        sync: bool,
-    ) -> Result<(Vec<AppliedJob>, Vec<Option<Registration>>), StorageFailure> {
+    async fn maintain_cache(&mut self) {
+        let expiry_observer = self.shared.expiry_observer.get();
+        let skew_micros = expiry_observer.map_or(0, |(skew_ms, _)| skew_ms.saturating_mul(1000));
+        let mut evicted = Evictions::default();
+        let result = self.keeper.maintain(WallMicros((self.shared.wall)().0.saturating_sub(skew_micros)), &mut evicted).await;
+        self.notify_observer(&evicted.expired);
+        self.notify_observer(&evicted.others);
+        if let Some((_, observer)) = expiry_observer.filter(|_| !evicted.expired.is_empty()) {
+            observer(&evicted.expired);
+        }
+        if self.keeper.needs_frame() {
+            self.unsynced_since.get_or_insert_with(Instant::now);
+        }
+        match result {
+            Ok(has_work) => self.needs_cleanup |= has_work || self.should_migrate(),
+            Err(failure) => drop(self.record_failure(failure)),
+        }
+        self.update_meters();
+    }
+
+    fn notify_observer(&self, changed: &[Changed]) {
+        if let Some(observer) = self.shared.observer.get().filter(|_| !changed.is_empty()) {
+            observer(changed);
+        }
+    }
+
+    /// Whether the next commit moves evictable rows to the cache. It waits for checkpoints, so that it does not slow down writers. Rows
+    /// for which the cache's index has no memory stay in the tables.
+    fn should_migrate(&self) -> bool {
+        let EventualShared { cache, may_cache, wants_migration, .. } = &*self.shared;
+        self.state.has_rows_to_migrate()
+            && may_cache.load(Ordering::Acquire)
+            && (wants_migration.load(Ordering::Acquire) || cache.is_in_use())
+            && cache.usage().index_bytes < cache.index_bytes_max() / 2
+            && !self.checkpoints.is_in_progress()
+            && !self.is_closing
+    }
+
+    async fn try_commit(&mut self, batch: &CommitBatch, sync: bool) -> Result<(Vec<AppliedJob>, Option<Sequence>), StorageFailure> {
         let jobs = &batch.jobs;
         self.checkpoints.poll().await.map_err(StorageFailure::Fatal)?;
         if self.shared.reopen_wanted.load(Ordering::Acquire) {
             self.reopen_tables().await?;
         }
         let started = Instant::now();
-        let sync = sync || jobs.iter().any(CommitJob::wants_sync) || self.is_sync_due();
-        let inputs = CleanupInputs { trim_through: Sequence(self.shared.trim_through.load(Ordering::Acquire)), now: (self.shared.wall)() };
+        let inputs = CommitInputs {
+            trim_through: Sequence(self.shared.trim_through.load(Ordering::Acquire)),
+            now: (self.shared.wall)(),
+            should_migrate: self.should_migrate(),
+            may_cache: self.shared.may_cache.load(Ordering::Acquire),
+        };
+        let sync = sync || inputs.should_migrate || jobs.iter().any(CommitJob::wants_sync) || self.is_sync_due();
+        for placed in jobs.iter().flat_map(CommitJob::entries).filter(|placed| !placed.evictable || !inputs.may_cache) {
+            self.shared.cache.namespaces.close(&placed.ns);
+        }
         let done = match self.apply_batch(batch, inputs) {
             Ok(done) => done,
             Err(_) => {
@@ -369,24 +358,29 @@ impl EventualCommitter {
                 self.apply_batch(batch, inputs).map_err(|error| StorageFailure::Fatal(error.to_string()))?
             }
         };
-        let results = self.finish(done, sync).await?;
+        self.finish(done.changes, sync).await?;
+        self.needs_cleanup = done.needs_cleanup;
+        if inputs.should_migrate && !self.state.has_rows_to_migrate() {
+            tracing::info!("moved the evictable keys from the tables to cache files");
+            self.shared.cache.namespaces.forget_rows();
+        }
         self.shared.meters.commit_seconds.record(started.elapsed());
         self.shared.meters.batch_size.record(u32::try_from(jobs.len()).unwrap_or(u32::MAX));
-        Ok(results)
+        Ok((done.results, done.last_registered))
     }
 
     /// Applies a batch on top of the current state. It changes nothing in the store: all effects are in the return value.
-    fn apply_batch(&self, batch: &CommitBatch, inputs: CleanupInputs) -> Result<AppliedBatch, redb::Error> {
+    fn apply_batch(&self, batch: &CommitBatch, inputs: CommitInputs) -> Result<AppliedBatch, redb::Error> {
         let layers = self.shared.layers();
-        let (state, write_back) = (&self.state, &self.shared.write_back);
-        let mut work = CommitWork::on(&layers, state, (&self.counting, write_back), &self.options, &self.shared.meters);
+        let mut work = CommitWork::on(&layers, &self.state, &self.counting, &self.options, &self.shared, inputs.may_cache);
         work.set_facts(&batch.facts);
-        let registration = |claimed: &ClaimedWrite| claimed.value.map(|value| work.register_dirty(&claimed.pending, value)).transpose();
-        let registrations = batch.claimed.iter().map(registration).collect::<Result<_, _>>()?;
+        let last_registered = batch.claimed.iter().filter_map(|claimed| work.register(&claimed.pending, claimed.value?)).max();
         let results = batch.jobs.iter().map(|job| job.apply(&mut work, &self.shared)).collect::<Result<_, _>>()?;
-        batch.to_flush.iter().try_for_each(|placed| work.write_back(placed))?;
-        let needs_cleanup = work.clean_up(inputs.trim_through, inputs.now, &self.shared.losses)? || write_back.is_nearly_full();
-        Ok(AppliedBatch { results, registrations, changes: work.finish(), needs_cleanup })
+        let needs_cleanup = work.clean_up(inputs.trim_through, inputs.now, &self.shared.losses)?;
+        if inputs.should_migrate {
+            work.migrate()?;
+        }
+        Ok(AppliedBatch { results, last_registered, changes: work.finish(), needs_cleanup })
     }
 
     /// Reopens the tables after redb started to reject reads. A running checkpoint hits the same error, and reopens them itself.
@@ -413,7 +407,7 @@ impl EventualCommitter {
             return Some(WriteError::Full("the disk is full".to_owned()));
         }
         self.full_until = None;
-        self.shared.write_back.set_open(true);
+        self.shared.cache.set_open(!self.is_closing);
         None
     }
 
@@ -422,25 +416,24 @@ impl EventualCommitter {
     }
 
     /// Persists a batch, makes it visible, and waits for the simulated sync latency.
-    async fn finish(&mut self, done: AppliedBatch, sync: bool) -> Result<(Vec<AppliedJob>, Vec<Option<Registration>>), StorageFailure> {
-        let AppliedBatch { results, registrations, changes, needs_cleanup } = done;
-        let CommitChanges { batch, ledger, fronts, slots, touched, dirty_changes, differences, recount } = changes;
+    async fn finish(&mut self, changes: CommitChanges, sync: bool) -> Result<(), StorageFailure> {
+        let CommitChanges { batch, ledger, fronts, slots, touched, registered, mut staged, differences, recount } = changes;
+        let (persisted, batch) = self.persist(batch, &mut staged, (&ledger, &slots), &touched, sync).await?;
         let has_changed = !batch.is_empty();
-        let (persisted, batch) = self.persist(batch, (&ledger, &slots), &touched, sync).await?;
-        self.needs_cleanup = needs_cleanup;
-        if has_changed && persisted != BatchPersistence::Checkpointed {
+        if has_changed {
             self.segment_started.get_or_insert_with(Instant::now);
         }
-        if (has_changed || !touched.is_empty()) && persisted != BatchPersistence::Checkpointed {
-            self.shared.make_visible(&touched, |layers| layers.fresh.absorb(batch));
-        }
-        for changed in [&touched, &dirty_changes].into_iter().filter(|changed| !changed.is_empty()) {
-            self.shared.observer.get().inspect(|observer| observer(changed));
-        }
+        self.keeper.install(&staged, persisted != BatchPersistence::Unsynced, || {
+            if has_changed {
+                self.shared.make_visible(&touched, |layers| layers.fresh.absorb(batch));
+            }
+        });
+        self.notify_observer(&touched);
+        self.notify_observer(&registered);
         self.counting.committed(&self.shared, &differences, recount.iter());
         (self.state.ledger, self.state.fronts) = (ledger, fronts);
         self.state.slots.adopt(&slots);
-        self.publish(slots.into_iter());
+        self.shared.publish(&self.state.ledger, self.log_syncs + self.tables_health.syncs(), slots.into_iter());
         if persisted == BatchPersistence::Unsynced {
             if has_changed {
                 self.unsynced_since.get_or_insert_with(Instant::now);
@@ -452,7 +445,7 @@ impl EventualCommitter {
         if self.is_checkpoint_due() {
             self.rotate(None).map_err(StorageFailure::Fatal)?;
         }
-        Ok((results, registrations))
+        Ok(())
     }
 
     /// Slows writers to the checkpoint's speed once the next segment is half full.
@@ -474,6 +467,7 @@ impl EventualCommitter {
     async fn persist(
         &mut self,
         mut batch: RowLayer,
+        staged: &mut StagedChanges,
         sums: EventualSums<'_>,
         touched: &[Changed],
         sync: bool,
@@ -481,12 +475,19 @@ impl EventualCommitter {
         while self.shared.layers().fresh.bytes() > 2 * self.options.fresh_bytes_max() {
             self.free_wal_space().await?;
         }
+        let cache_bytes_max = self.options.fresh_bytes_max().min(UNSYNCED_BYTES_MAX as u64);
+        let sync = sync
+            || self.frame.len() as u64 + batch.bytes() >= UNSYNCED_BYTES_MAX as u64
+            || self.keeper.unsynced_bytes(staged) as u64 >= cache_bytes_max;
+        if sync {
+            batch.absorb(self.keeper.prepare_frame(staged)?);
+        }
         let before = self.frame.len();
         frames::append(&batch, &mut self.frame);
         if !batch.is_empty() {
             write_sums(sums, |name, sealed| frames::append_row(RowTable::Sums, name, Some(sealed), &mut self.frame));
         }
-        if wal::is_empty(&self.frame) || !sync && self.frame.len() < UNSYNCED_BYTES_MAX {
+        if wal::is_empty(&self.frame) || !sync {
             return Ok((BatchPersistence::Unsynced, batch));
         }
         let persisted = if self.wal.fits_empty_segment(&self.frame) {
@@ -554,12 +555,14 @@ impl EventualCommitter {
 
     /// Ends the segment and starts its checkpoint.
     fn rotate(&mut self, large: Option<(RowLayer, Vec<Changed>)>) -> Result<(), String> {
+        let cache_rows = self.keeper.prepare_checkpoint()?;
         self.segment_started = None;
         self.logged = frames::LoggedRecords::default();
         let mark = self.wal.rotate(self.options.seed);
         let slots = self.state.slots.take_changed();
         let checkpointing = {
             let mut layers = self.shared.layers_mut();
+            layers.fresh.absorb(cache_rows);
             write_sums((&self.state.ledger, &slots), |name, sealed| layers.fresh.insert(RowTable::Sums, name, sealed, false));
             layers.begin_checkpoint()
         };
@@ -567,9 +570,12 @@ impl EventualCommitter {
     }
 
     #[expect(clippy::cast_precision_loss, reason = "a gauge is a float")]
-    fn publish(&self, changed: impl Iterator<Item = (Slot, SlotTotals)>) {
-        self.shared.meters.fresh_bytes.set(self.shared.layers().fresh.bytes() as f64);
-        self.shared.publish(&self.state.ledger, self.log_syncs + self.tables_health.syncs(), changed);
+    fn update_meters(&self) {
+        let meters = &self.shared.meters;
+        meters.fresh_bytes.set(self.shared.layers().fresh.bytes() as f64);
+        meters.cache_file_bytes.set(self.keeper.file_bytes() as f64);
+        meters.cache_index_bytes.set(self.shared.cache.usage().index_bytes as f64);
+        self.shared.update_meters();
     }
 
     async fn simulate_sync_latency(&self) {
@@ -583,28 +589,35 @@ impl EventualCommitter {
 
     /// Fails every job in the batch. Dirty values stay in memory.
     fn fail_batch(&mut self, batch: CommitBatch, failure: StorageFailure) {
-        let CommitBatch { jobs, claimed, facts, .. } = batch;
-        self.needs_cleanup = false;
-        let error = match failure {
+        let CommitBatch { jobs, claimed, facts } = batch;
+        let error = self.record_failure(failure);
+        if matches!(error, WriteError::Full(_)) {
+            self.shared.meters.refused_full.add(jobs.len() as u64);
+            self.keeper.requeue_pending(claimed, facts);
+        }
+        jobs.into_iter().for_each(|job| job.refuse(error.clone()));
+    }
+
+    /// Stops writes, for a while or for good. Returns the error for them.
+    fn record_failure(&mut self, failure: StorageFailure) -> WriteError {
+        match failure {
             StorageFailure::Full(detail) => {
+                self.needs_cleanup = false;
                 self.full_until = Some(Instant::now() + self.options.full_retry);
-                self.shared.meters.refused_full.add(jobs.len() as u64);
                 tracing::warn!(detail, "the store's disk is full: writes are rejected, reads continue");
-                self.shared.write_back.set_open(false);
-                self.shared.write_back.requeue_pending(claimed, facts);
+                self.shared.cache.set_open(false);
                 WriteError::Full(detail)
             }
             StorageFailure::Fatal(detail) => {
                 self.fail(&detail);
                 WriteError::Failed(detail)
             }
-        };
-        jobs.into_iter().for_each(|job| job.refuse(error.clone()));
+        }
     }
 
     fn fail(&mut self, detail: &str) {
         self.needs_cleanup = false;
-        self.shared.write_back.set_open(false);
+        self.shared.cache.set_open(false);
         self.failed = Some(detail.to_owned());
         tracing::error!(detail, "the store's disk has failed: no more writes are accepted");
         (self.options.on_fatal)(detail.to_owned());
@@ -616,6 +629,9 @@ impl EventualCommitter {
         self.flush_all().await;
         if self.unsynced_since.is_some() {
             self.commit(Vec::new(), true).await;
+        }
+        if let Err(failure) = self.keeper.finish_close().await {
+            self.record_failure(failure);
         }
         self.save_losses().await;
         if self.failed.is_none()
@@ -629,33 +645,30 @@ impl EventualCommitter {
     /// Flushes dirty values until none is left or `write_back_deadline` passes.
     async fn flush_all(&mut self) {
         self.is_closing = true;
+        self.keeper.begin_close();
+        let cache = Arc::clone(&self.shared.cache);
         let deadline = Instant::now() + self.options.write_back_deadline;
-        while !self.shared.write_back.is_empty() && self.refusal().is_none() && Instant::now() < deadline {
-            self.shared.write_back.set_open(false);
+        let mut is_failing = self.refusal().is_some();
+        cache.set_open(false);
+        while !is_failing && Instant::now() < deadline && (!cache.pending.is_empty() || self.keeper.has_dirty_entries()) {
             self.commit(Vec::new(), false).await;
-        }
-        self.shared.write_back.set_open(false);
-        let lost = self.shared.write_back.totals();
-        if lost.keys > 0 {
-            tracing::warn!(values = lost.keys, bytes = lost.bytes, "dropped evictable values that could not be flushed before shutdown");
+            is_failing = self.failed.is_some() || self.full_until.is_some();
         }
     }
 
     /// Stores the slots' losses, after the last eviction. Without them, the next start assumes a crash.
     async fn save_losses(&mut self) {
-        if self.shared.write_back.has_pending() {
+        if !self.shared.cache.pending.is_empty() {
             return;
-        }
-        for slot in Slot::all() {
-            let (unflushed, _) = self.shared.write_back.scan(slot, None, usize::MAX);
-            self.shared.losses.record(slot, unflushed.iter().map(|entry| entry.record.version.hlc).max().unwrap_or_default());
         }
         while let Some(saved) = self.shared.losses.saved()
             && self.refusal().is_none()
         {
-            let is_evicting = self.state.ledger.evictable_bytes > self.options.evictable_bytes_max && self.needs_cleanup;
+            let row_bytes = self.state.ledger.evictable_bytes;
+            let is_evicting =
+                row_bytes > 0 && row_bytes + self.shared.cache.usage().cost > self.options.evictable_bytes_max && self.needs_cleanup;
             let facts = if is_evicting { Vec::new() } else { vec![(LOSSES, Some(saved))] };
-            let batch = CommitBatch { jobs: Vec::new(), claimed: Vec::new(), facts, to_flush: Vec::new() };
+            let batch = CommitBatch { jobs: Vec::new(), claimed: Vec::new(), facts };
             if let Err(failure) = self.try_commit(&batch, true).await {
                 self.fail_batch(CommitBatch { facts: Vec::new(), ..batch }, failure);
             }

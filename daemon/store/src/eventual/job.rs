@@ -150,6 +150,16 @@ impl CommitJob {
         }
     }
 
+    /// The writes that the job may make.
+    pub(super) fn entries(&self) -> impl Iterator<Item = &Placed> {
+        let (written, replaced) = match self {
+            Self::Write { set, .. } => (set.entries.as_slice(), [].as_slice()),
+            Self::Replace { records, .. } => ([].as_slice(), records.as_slice()),
+            _ => Default::default(),
+        };
+        written.iter().chain(replaced.iter().map(|(placed, _)| placed))
+    }
+
     pub(super) fn is_close(&self) -> bool {
         matches!(self, Self::Close { .. })
     }

@@ -14,11 +14,17 @@ pub(crate) struct SlotLosses {
     through: Box<[AtomicU64]>,
     /// Whether they include those of earlier runs.
     is_restored: AtomicBool,
+    /// Whether writes were lost whose slots and times are unknown.
+    has_unknown: AtomicBool,
 }
 
 impl SlotLosses {
     pub(crate) fn new() -> Self {
-        Self { through: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(), is_restored: AtomicBool::new(false) }
+        Self {
+            through: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),
+            is_restored: AtomicBool::new(false),
+            has_unknown: AtomicBool::new(false),
+        }
     }
 
     pub(crate) fn of(&self, slot: Slot) -> Hlc {
@@ -30,8 +36,14 @@ impl SlotLosses {
         self.through[slot.index()].fetch_max(at.0, Ordering::AcqRel);
     }
 
+    /// Makes [`Self::restore`] assume a crash.
+    pub(crate) fn record_unknown(&self) {
+        self.has_unknown.store(true, Ordering::Release);
+    }
+
     /// Loads what [`Self::saved`] returned, or else assumes losses up to `fallback`. Returns whether it was valid.
     pub(crate) fn restore(&self, saved: Option<&[u8]>, fallback: Hlc) -> bool {
+        let saved = saved.filter(|_| !self.has_unknown.load(Ordering::Acquire));
         let times: Vec<Hlc> = saved.and_then(|bytes| postcard::from_bytes(bytes).ok()).unwrap_or_default();
         for slot in Slot::all() {
             self.record(slot, times.get(slot.index()).copied().unwrap_or(fallback));

@@ -16,7 +16,11 @@ pub fn describe() {
     describe_gauge!("isochrone_store_answers", "Responses stored for retried requests");
     describe_gauge!("isochrone_store_memory_bytes", Unit::Bytes, "Bytes in the memory tier, as counted against its budget");
     describe_gauge!("isochrone_store_unwritten_bytes", Unit::Bytes, "Size of evictable values not yet on disk, which a crash loses");
-    describe_counter!("isochrone_store_written_back_total", "Evictable values flushed from the write-back cache to disk");
+    describe_counter!("isochrone_store_written_back_total", "Evictable values flushed from memory to disk");
+    describe_gauge!("isochrone_store_cache_file_bytes", Unit::Bytes, "Size of the files that hold evictable values, including dead ones");
+    describe_gauge!("isochrone_store_cache_index_bytes", Unit::Bytes, "Memory used by the keys of the evictable values that are on disk");
+    describe_counter!("isochrone_store_cache_compacted_bytes_total", Unit::Bytes, "Bytes copied to free cache files");
+    describe_counter!("isochrone_store_cache_damaged_total", "Evictable values that became misses because their file was damaged");
     describe_gauge!("isochrone_store_queue_bytes", Unit::Bytes, "Bytes waiting for the committer");
     describe_histogram!("isochrone_store_commit_seconds", Unit::Seconds, "Duration of a group commit, including its sync");
     describe_histogram!("isochrone_store_batch_size", "Write sets in one group commit");
@@ -69,6 +73,10 @@ pub(crate) struct EventualMeters {
     pub(crate) conflicts: Counter,
     pub(crate) reopened: Counter,
     pub(crate) written_back: Counter,
+    pub(crate) cache_file_bytes: Gauge,
+    pub(crate) cache_index_bytes: Gauge,
+    pub(crate) cache_compacted_bytes: Counter,
+    pub(crate) cache_damaged: Counter,
     pub(crate) commit_seconds: Histogram,
     pub(crate) batch_size: Histogram,
     pub(crate) settle_seconds: Histogram,
@@ -98,6 +106,10 @@ impl EventualMeters {
             conflicts: counter!("isochrone_store_conflicts_total"),
             reopened: counter!("isochrone_store_reopened_total"),
             written_back: counter!("isochrone_store_written_back_total"),
+            cache_file_bytes: gauge!("isochrone_store_cache_file_bytes"),
+            cache_index_bytes: gauge!("isochrone_store_cache_index_bytes"),
+            cache_compacted_bytes: counter!("isochrone_store_cache_compacted_bytes_total"),
+            cache_damaged: counter!("isochrone_store_cache_damaged_total"),
             commit_seconds: histogram!("isochrone_store_commit_seconds"),
             batch_size: histogram!("isochrone_store_batch_size"),
             settle_seconds: histogram!("isochrone_store_settle_seconds"),

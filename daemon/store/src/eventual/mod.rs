@@ -2,6 +2,7 @@
 
 pub(crate) mod anti_entropy;
 mod bulk_write;
+pub(crate) mod cache;
 pub(crate) mod cached_read;
 pub(crate) mod cached_write;
 mod committer;
@@ -21,5 +22,4 @@ pub(crate) mod stats;
 pub(crate) mod store;
 pub(crate) mod tables;
 pub(crate) mod work;
-pub(crate) mod write_back;
 pub(crate) mod write_set;

@@ -4,12 +4,12 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Namespace, Slot};
-use isochrone_replica::{Entry, Record, Sequence};
+use isochrone_replica::{Entry, Sequence};
 
+use super::cache::{EntryHead, SweepFilter};
 use super::listing::{Listed, Listing, LogPage, Logged, Page};
 use super::memory::BorrowedName;
 use super::tables::{RowTable, number_of};
-use super::write_back::merged;
 use super::write_set::RequestKey;
 use crate::codec::{StoredOperation, StoredRecord, name_row, parse_name_row, parse_record_row, record_row, slot_of_row, slot_range};
 use crate::{ReadError, Store};
@@ -66,46 +66,40 @@ impl Store {
         name_row(ns, kind, prefix, &mut first);
         name_row(ns, kind, after.unwrap_or_default(), &mut start);
         let from = if after.is_some() { Bound::Excluded(start.as_slice()) } else { Bound::Included(first.as_slice()) };
-        self.shared.read(|layers| {
-            let mut names = self.shared.write_back.keys(ns, kind, prefix, after, count);
-            let unwritten = names.len();
+        let mut names = self.shared.read(|layers| {
+            let mut names = Vec::new();
             for row in layers.range(RowTable::Names, (from, Bound::Unbounded)).map_err(|error| self.disk_error(&error))? {
                 let (name, slot) = row.map_err(|error| self.disk_error(&error))?;
-                if names.len() == unwritten + count || !name.value().starts_with(&first) {
+                if names.len() == count || !name.value().starts_with(&first) {
                     break;
                 }
                 if let (Ok((_, _, key)), Ok(slot)) = (parse_name_row(name.value()), slot_of_row(slot.value())) {
                     names.push((key, slot));
                 }
             }
-            if unwritten > 0 {
-                names.sort_unstable();
-                names.dedup();
-                names.truncate(count);
-            }
             Ok(names)
-        })
+        })?;
+        // The cache is read last, because a migrating key enters it before it leaves the tables.
+        let cached = self.shared.cache.keys(ns, kind, prefix, after, count);
+        if names.is_empty() {
+            return Ok(cached);
+        } else if !cached.is_empty() {
+            names.extend(cached);
+            names.sort_unstable();
+            names.dedup();
+            names.truncate(count);
+        }
+        Ok(names)
     }
 
     pub(crate) fn listed(&self, slot: Slot, (ns, kind): (&Namespace, Kind), key: &Key) -> Result<Option<Listed>, ReadError> {
-        let mut row = Vec::new();
-        record_row(slot, ns, kind, key.as_bytes(), &mut row);
-        let listed = |stored: &StoredRecord<'_>| {
-            let (bytes, live) = (stored.value_bytes(), stored.is_live());
-            Listed { key: key.clone(), version: stored.version, bytes, expires_at: stored.expires_at(), live }
+        let in_cache = || self.shared.cache.head(slot, BorrowedName::new(ns, kind, key.as_bytes()));
+        let head = match self.find(slot, (ns, kind, key.as_bytes()), in_cache, |stored| Ok(EntryHead::of(&stored))) {
+            Err(ReadError::Corrupt { .. }) => None,
+            found => found?,
         };
-        self.shared.read(|layers| {
-            let unwritten = self.shared.write_back.get(slot, BorrowedName::new(ns, kind, key.as_bytes()));
-            let of_record = |record: Record| listed(&StoredRecord::of(&record, None));
-            let Some(found) = layers.get(RowTable::Records, &row).map_err(|error| self.disk_error(&error))? else {
-                return Ok(unwritten.map(of_record));
-            };
-            let Ok(stored) = StoredRecord::unseal(&row, found.value()) else {
-                self.corrupt_record(ns, kind, key.as_bytes());
-                return Ok(unwritten.map(of_record));
-            };
-            Ok(Some(unwritten.map_or_else(|| listed(&stored), |unwritten| of_record(merged(stored.to_record().ok(), unwritten)))))
-        })
+        let Some(EntryHead { version, is_live, expires_at, value_bytes }) = head else { return Ok(None) };
+        Ok(Some(Listed { key: key.clone(), version, bytes: value_bytes.into(), expires_at, live: is_live }))
     }
 
     /// Returns a page of a slot's records after `after`. The page ends once its keys and values reach `bytes_max`, but covers at least one
@@ -114,14 +108,27 @@ impl Store {
     /// # Errors
     /// [`ReadError::Disk`] and [`ReadError::Closed`].
     pub fn scan_slot(&self, slot: Slot, after: Option<&(Namespace, Kind, Key)>, bytes_max: usize) -> Result<Page, ReadError> {
+        self.scan(slot, after, bytes_max, None)
+    }
+
+    pub(crate) fn scan(
+        &self,
+        slot: Slot,
+        after: Option<&(Namespace, Kind, Key)>,
+        bytes_max: usize,
+        filter: Option<SweepFilter<'_>>,
+    ) -> Result<Page, ReadError> {
+        let rows = self.scan_tables(slot, after, bytes_max)?;
+        Ok(joined(rows, self.shared.cache.scan(slot, after, bytes_max, filter)))
+    }
+
+    fn scan_tables(&self, slot: Slot, after: Option<&(Namespace, Kind, Key)>, bytes_max: usize) -> Result<Page, ReadError> {
         let (first, end) = slot_range(slot);
         let mut start = first.to_vec();
         if let Some((ns, kind, key)) = after {
             record_row(slot, ns, *kind, key.as_bytes(), &mut start);
         }
         self.shared.read(|layers| {
-            let after = after.map(|(ns, kind, key)| BorrowedName::new(ns, *kind, key.as_bytes()));
-            let (unwritten, is_all) = self.shared.write_back.scan(slot, after, bytes_max);
             let mut page = Page::default();
             let mut bytes = 0;
             let range = (Bound::Excluded(start.as_slice()), Bound::Excluded(end.as_slice()));
@@ -139,7 +146,7 @@ impl Store {
                     break;
                 }
             }
-            Ok(if unwritten.is_empty() { page } else { joined(page, unwritten, is_all) })
+            Ok(page)
         })
     }
 
@@ -172,24 +179,21 @@ impl Store {
     }
 }
 
-/// Merges a page from the tables with dirty values, up to the last key that both scans cover. If both have a key, its records are merged.
-fn joined(page: Page, unwritten: Vec<Entry>, is_all: bool) -> Page {
+/// Merges a page from the tables with a later one from the cache, up to the last key that both cover.
+fn joined(rows: Page, cached: Page) -> Page {
     fn place(entry: &Entry) -> (&Namespace, Kind, &Key) {
         (&entry.ns, entry.kind, &entry.key)
     }
-    let last_unwritten = unwritten.last().filter(|_| !is_all).map(|last| (last.ns.clone(), last.kind, last.key.clone()));
-    let next = [page.next, last_unwritten].into_iter().flatten().min();
-    let mut entries = page.entries;
-    entries.extend(unwritten);
+    if cached.entries.is_empty() {
+        return rows;
+    }
+    let next = [rows.next, cached.next].into_iter().flatten().min();
+    let mut entries = cached.entries;
+    entries.extend(rows.entries);
     entries.retain(|entry| next.as_ref().is_none_or(|(ns, kind, key)| place(entry) <= (ns, *kind, key)));
-    entries.sort_by(|one, other| place(one).cmp(&place(other)).then(other.record.version.cmp(&one.record.version)));
-    entries.dedup_by(|older, kept| {
-        let is_same_key = place(older) == place(kept);
-        if is_same_key {
-            kept.record = merged(Some(older.record.clone()), kept.record.clone());
-        }
-        is_same_key
-    });
+    // The sort is stable, so a key that has just migrated keeps its record from the cache.
+    entries.sort_by(|one, other| place(one).cmp(&place(other)));
+    entries.dedup_by(|one, other| place(one) == place(other));
     Page { entries, next }
 }
 

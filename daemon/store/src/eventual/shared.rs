@@ -1,10 +1,11 @@
 //! The state shared by readers and the committer.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use isochrone_ident::{SLOTS, Slot, lock};
 
+use super::cache::Cache;
 use super::digests::StoreDigests;
 use super::layers::RowLayers;
 use super::losses::SlotLosses;
@@ -12,29 +13,34 @@ use super::memory::MemoryTier;
 use super::meters::EventualMeters;
 use super::stats::{SlotTotals, Stats};
 use super::tables::EventualLedger;
-use super::write_back::WriteBack;
 use super::write_set::Changed;
-use crate::{Medium, Observer, ReadError, Registrar, WallClock};
+use crate::{Medium, Observer, ReadError, Registrar, StoreOptions, WallClock};
 
 pub(crate) struct EventualShared {
     /// The state after the last commit.
     layers: RwLock<RowLayers>,
     /// Held during a checkpoint.
     checkpoint_lock: Mutex<()>,
-    pub(crate) memory: MemoryTier,
-    pub(crate) write_back: WriteBack,
-    pub(crate) losses: SlotLosses,
+    pub(crate) memory: Arc<MemoryTier>,
+    pub(crate) cache: Arc<Cache>,
+    pub(crate) losses: Arc<SlotLosses>,
     pub(crate) digests: StoreDigests,
     /// Called with every change, once it is set.
     pub(crate) observer: OnceLock<Observer>,
+    /// The allowed clock skew in milliseconds, and the observer of keys that are evicted that long after their deadline.
+    pub(crate) expiry_observer: OnceLock<(u64, Observer)>,
     pub(crate) registrar: OnceLock<Box<dyn Registrar>>,
-    pub(crate) meters: EventualMeters,
+    pub(crate) meters: Arc<EventualMeters>,
     pub(crate) wall: WallClock,
     pub(crate) medium: Medium,
     /// Set when redb rejects reads after an I/O error.
     pub(crate) reopen_wanted: AtomicBool,
     /// Whether the write-ahead log may hold patches.
     pub(crate) may_patch: AtomicBool,
+    /// Whether evictable keys are written to the cache, and not to the tables.
+    pub(crate) may_cache: AtomicBool,
+    /// Whether to migrate the tables' evictable keys even before the cache is used.
+    pub(crate) wants_migration: AtomicBool,
     /// The sequence number up to which the operation log may be trimmed.
     pub(crate) trim_through: AtomicU64,
     pub(crate) queue_bytes: AtomicU64,
@@ -45,21 +51,27 @@ pub(crate) struct EventualShared {
 }
 
 impl EventualShared {
-    pub(crate) fn new(medium: Medium, layers: RowLayers, (memory, write_back): (MemoryTier, WriteBack), wall: WallClock) -> Self {
+    pub(crate) fn new(medium: Medium, layers: RowLayers, options: &StoreOptions) -> Self {
+        let memory = Arc::new(MemoryTier::new(options.tier_bytes_max(), options.seed));
+        let losses = Arc::new(SlotLosses::new());
+        let meters = Arc::new(EventualMeters::new());
         Self {
             layers: RwLock::new(layers),
             checkpoint_lock: Mutex::new(()),
+            cache: Arc::new(Cache::new(options, Arc::clone(&memory), Arc::clone(&losses), Arc::clone(&meters))),
             memory,
-            write_back,
-            losses: SlotLosses::new(),
+            losses,
             digests: StoreDigests::new(),
             observer: OnceLock::new(),
+            expiry_observer: OnceLock::new(),
             registrar: OnceLock::new(),
-            meters: EventualMeters::new(),
-            wall,
+            meters,
+            wall: Arc::clone(&options.wall),
             medium,
             reopen_wanted: AtomicBool::new(false),
             may_patch: AtomicBool::new(true),
+            may_cache: AtomicBool::new(true),
+            wants_migration: AtomicBool::new(false),
             trim_through: AtomicU64::new(0),
             queue_bytes: AtomicU64::new(0),
             log_bytes: AtomicU64::new(0),
@@ -98,11 +110,9 @@ impl EventualShared {
 
     /// Makes a change to the `touched` keys visible, in the order that prevents stale cache fills (see [`super::memory`]).
     pub(crate) fn make_visible(&self, touched: &[Changed], change: impl FnOnce(&mut RowLayers)) {
-        self.write_back.begin(touched);
         self.memory.begin(touched);
         change(&mut self.layers_mut());
         self.memory.end(touched);
-        self.write_back.end(touched);
     }
 
     /// Publishes the last commit's totals to the statistics and metrics.
@@ -127,19 +137,22 @@ impl EventualShared {
         };
         self.log_bytes.store(stats.log_bytes, Ordering::Relaxed);
         *lock(&self.stats) = stats;
+    }
+
+    pub(crate) fn update_meters(&self) {
         self.meters.update(&self.stats(), self.queue_bytes.load(Ordering::Relaxed));
     }
 
     pub(crate) fn stats(&self) -> Stats {
         let stats = *lock(&self.stats);
-        let unwritten = self.write_back.totals();
+        let cached = self.cache.usage();
         Stats {
-            keys: stats.keys + unwritten.keys,
-            bytes: stats.bytes + unwritten.bytes,
-            evictable_keys: stats.evictable_keys + unwritten.keys,
-            evictable_bytes: stats.evictable_bytes + unwritten.bytes,
-            memory_bytes: self.memory.bytes() + unwritten.bytes,
-            unwritten_bytes: unwritten.bytes,
+            keys: stats.keys + cached.keys,
+            bytes: stats.bytes + cached.cost,
+            evictable_keys: stats.evictable_keys + cached.keys,
+            evictable_bytes: stats.evictable_bytes + cached.cost,
+            memory_bytes: self.memory.bytes() + cached.index_bytes + cached.dirty_bytes,
+            unwritten_bytes: cached.dirty_cost,
             corrupt: self.meters.corrupt.count(),
             evicted: self.meters.evicted.count(),
             refused_full: self.meters.refused_full.count(),
@@ -149,7 +162,7 @@ impl EventualShared {
 
     pub(crate) fn slot_totals(&self, slot: Slot) -> SlotTotals {
         let (keys, bytes) = &self.slots[slot.index()];
-        let unwritten = self.write_back.slot_totals(slot);
-        SlotTotals { keys: keys.load(Ordering::Relaxed) + unwritten.keys, bytes: bytes.load(Ordering::Relaxed) + unwritten.bytes }
+        let cached = self.cache.slot_usage(slot);
+        SlotTotals { keys: keys.load(Ordering::Relaxed) + cached.keys, bytes: bytes.load(Ordering::Relaxed) + cached.cost }
     }
 }

@@ -32,7 +32,7 @@ pub struct Stats {
     pub answers: u64,
     /// Bytes of the stored responses.
     pub answers_bytes: u64,
-    /// Bytes in the memory tier, including the write-back cache.
+    /// Bytes in the memory tier, including the keys and dirty values of evictable namespaces.
     pub memory_bytes: u64,
     /// The part of `memory_bytes` that is evictable values not yet on disk.
     pub unwritten_bytes: u64,

@@ -9,18 +9,18 @@ use isochrone_ident::{Key, Kind, Namespace, Slot, Version, WallMicros};
 use isochrone_replica::{Causes, DigestKey, Record, Sequence};
 use tokio::sync::{mpsc, oneshot};
 
+use super::cache::{CacheKeeper, CachedRecord};
 use super::committer::EventualCommitter;
 use super::engine::EventualEngine;
 use super::job::{CommitJob, CommitListener, ForgottenRecord, QueuePermit};
 use super::layers::RowLayers;
-use super::memory::{BorrowedName, MemoryTier};
+use super::memory::BorrowedName;
 use super::shared::EventualShared;
 use super::stats::{SlotTotals, Stats};
 use super::tables::RowTable;
 use super::work::{CLEANUP_ROWS_MAX, CommitterState};
-use super::write_back::{PendingWrite, WriteBack, merged};
-use super::write_set::{Committed, FactKey, Placed, RequestKey, Write, WriteSet};
-use crate::codec::{StoredFact, StoredRecord, StoredResponse, record_row, unseal};
+use super::write_set::{Committed, FactKey, RequestKey, WriteSet};
+use crate::codec::{CorruptBytes, StoredFact, StoredRecord, StoredResponse, record_row, unseal};
 use crate::{Driver, Medium, Observer, OnEnded, OpenError, ReadError, StoreOptions, WriteError};
 
 /// One daemon's store for eventual keys. Clones share it. It closes when the last clone is dropped, or on [`Store::close`].
@@ -52,15 +52,14 @@ impl Store {
         let state = CommitterState::read(&layers)
             .map_err(|error| refused(error.to_string()))?
             .map_err(|_| medium.corrupt("the stored totals fail their checksum"))?;
-        let write_back = WriteBack::new(options.write_back_bytes_max(), options.evictable_bytes_max / 2);
         let memory_bytes_max = options.tier_bytes_max();
-        let memory = (MemoryTier::new(memory_bytes_max, options.seed), write_back);
-        let shared = Arc::new(EventualShared::new(medium, layers, memory, Arc::clone(&options.wall)));
+        let shared = Arc::new(EventualShared::new(medium, layers, &options));
+        let keeper = CacheKeeper::open(Arc::clone(&shared.cache), &shared.medium, &shared.layers(), &options)?;
         shared.publish(&state.ledger, engine.health().syncs(), Slot::all().map(|slot| (slot, state.slots.totals(slot))));
         let (queue, jobs) = mpsc::channel(options.queue_max);
         let (driver, queue_bytes_max, digest_key) = (options.driver, options.queue_bytes_max, options.digest_key);
         let durable_bytes_max = options.durable_bytes_max();
-        let committer = EventualCommitter::new(engine, wal, state, Arc::clone(&shared), options, jobs);
+        let committer = EventualCommitter::new(engine, wal, state, keeper, Arc::clone(&shared), options, jobs);
         match driver {
             Driver::Thread => start_thread(committer).map_err(|error| refused(error.to_string()))?,
             Driver::Task { .. } => drop(tokio::spawn(committer.run())),
@@ -90,37 +89,6 @@ impl Store {
             return busy;
         };
         self.submit(|reply| CommitJob::Write { set, _permit: permit, ended, reply }).await
-    }
-
-    /// Puts a set of values in the write-back cache and returns at once. They are readable immediately.
-    ///
-    /// This is for data that may be lost (E11): [`crate::Durability::Relaxed`] sets of whole values in evictable namespaces, without
-    /// responses to store. The values are flushed to disk some seconds later, or when memory is low. A crash before that loses them as if
-    /// they were evicted.
-    ///
-    /// Some milliseconds later, a commit appends them to the operation log if the set asks for that, notifies the observer, and calls the
-    /// callback from `ended`, as in [`Store::commit_then`].
-    ///
-    /// # Errors
-    /// Returns the set, unapplied, if it does not qualify or the cache is full. The caller should commit it normally.
-    pub fn commit_in_memory(&self, set: WriteSet, ended: impl FnOnce() -> OnEnded) -> Result<(), WriteSet> {
-        let write_back = &self.shared.write_back;
-        if !write_back.accepts(&set) {
-            return Err(set);
-        }
-        let WriteSet { entries, log, facts, .. } = set;
-        let last = entries.len() - 1;
-        let mut ended = Some(ended);
-        let pending = entries.into_iter().enumerate().map(|(at, Placed { slot, ns, kind, key, write, .. })| {
-            if let Write::Merge(record) = write {
-                write_back.put(slot, BorrowedName::new(&ns, kind, key.as_bytes()), (&record, None), log, &self.shared.memory);
-            }
-            let ended = ended.take_if(|_| at == last).map_or_else(CommitListener::none, |ended| CommitListener::of(ended()));
-            PendingWrite { slot, ns, key, ended, issued: None }
-        });
-        let pending: Vec<PendingWrite> = pending.collect();
-        write_back.enqueue(pending, facts);
-        Ok(())
     }
 
     /// Removes each record that still has exactly the given version, and returns the number removed. This collects tombstones that every
@@ -181,13 +149,13 @@ impl Store {
     }
 
     /// Returns a key's record, including a tombstone or an expired value, or `None` if there is none. It never waits for a write. It tries
-    /// the memory tier, then the durable tier's cached pages (1 to 2 us), then the disk.
+    /// the memory tier, then the cache of evictable keys, then the tables.
     ///
     /// # Errors
     /// [`ReadError`].
     pub fn get(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<Option<Record>, ReadError> {
         let name = BorrowedName::new(ns, kind, key);
-        let (memory, write_back) = (&self.shared.memory, &self.shared.write_back);
+        let memory = &self.shared.memory;
         let missed = match memory.lookup(name) {
             Ok(record) => {
                 self.shared.meters.hits.increment(1);
@@ -196,15 +164,20 @@ impl Store {
             Err(missed) => missed,
         };
         let ticket = memory.ticket(name);
-        if let Some(record) = write_back.find(slot, name, &missed, memory) {
+        let cached = self.shared.cache.get(slot, name, &missed);
+        if let Some(CachedRecord::Dirty(record)) = cached {
             self.shared.meters.hits.increment(1);
             return Ok(Some(record));
         }
         self.shared.meters.misses.increment(1);
-        let (record, is_durable) = self.get_newest(slot, ns, kind, key)?;
-        if is_durable {
-            memory.fill(ticket, name, record.as_ref());
-        }
+        let record = match cached.and_then(CachedRecord::into_record) {
+            Some(record) => Some(record),
+            None => {
+                let in_cache = || self.shared.cache.get(slot, name, &missed)?.into_record();
+                self.find_in_tables(slot, (ns, kind, key), |stored| stored.to_record())?.or_else(in_cache)
+            }
+        };
+        memory.fill(ticket, name, record.as_ref());
         Ok(record)
     }
 
@@ -213,29 +186,37 @@ impl Store {
     /// # Errors
     /// [`ReadError`].
     pub fn causes(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<Option<Arc<Causes>>, ReadError> {
-        let mut row = Vec::with_capacity(3 + ns.as_str().len() + key.len());
-        record_row(slot, ns, kind, key, &mut row);
-        self.shared.read(|layers| {
-            let found = layers.get(RowTable::Records, &row).map_err(|error| self.disk_error(&error))?;
-            let causes = found.map(|found| StoredRecord::unseal(&row, found.value()).map(|stored| stored.causes)).transpose();
-            causes.map(Option::flatten).map_err(|_| self.corrupt_record(ns, kind, key))
-        })
+        let in_cache = || self.shared.cache.peek(slot, BorrowedName::new(ns, kind, key)).map(CachedRecord::into_causes);
+        Ok(self.find(slot, (ns, kind, key), in_cache, |stored| Ok(stored.causes))?.flatten())
     }
 
-    /// Merges a key's durable record with its dirty value. Also returns whether the result came from the durable tier alone.
-    pub(crate) fn get_newest(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<(Option<Record>, bool), ReadError> {
+    /// Looks for a key in the cache and in the tables. A key that moves enters one before it leaves the other, so after missing it in
+    /// both, the cache is checked again.
+    pub(crate) fn find<T>(
+        &self,
+        slot: Slot,
+        name: (&Namespace, Kind, &[u8]),
+        in_cache: impl Fn() -> Option<T>,
+        of_row: impl Fn(StoredRecord<'_>) -> Result<T, CorruptBytes>,
+    ) -> Result<Option<T>, ReadError> {
+        match in_cache() {
+            Some(found) => Ok(Some(found)),
+            None => Ok(self.find_in_tables(slot, name, of_row)?.or_else(in_cache)),
+        }
+    }
+
+    fn find_in_tables<T>(
+        &self,
+        slot: Slot,
+        (ns, kind, key): (&Namespace, Kind, &[u8]),
+        of_row: impl Fn(StoredRecord<'_>) -> Result<T, CorruptBytes>,
+    ) -> Result<Option<T>, ReadError> {
         let mut row = Vec::with_capacity(3 + ns.as_str().len() + key.len());
         record_row(slot, ns, kind, key, &mut row);
         self.shared.read(|layers| {
-            // Read both while no commit can become visible, so that a value that is being flushed is found in at least one.
-            let unwritten = self.shared.write_back.get(slot, BorrowedName::new(ns, kind, key));
             let found = layers.get(RowTable::Records, &row).map_err(|error| self.disk_error(&error))?;
-            let durable = found.map(|found| StoredRecord::unseal(&row, found.value()).and_then(|stored| stored.to_record())).transpose();
-            let durable = durable.map_err(|_| self.corrupt_record(ns, kind, key))?;
-            Ok(match unwritten {
-                Some(unwritten) => (Some(merged(durable, unwritten)), false),
-                None => (durable, true),
-            })
+            let found = found.map(|found| StoredRecord::unseal(&row, found.value()).and_then(&of_row)).transpose();
+            found.map_err(|_| self.corrupt_record(ns, kind, key))
         })
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Namespace, Slot, Version, WallMicros};
 use isochrone_replica::internal::{ObjectChanges, is_removal, sets_deadline};
-use isochrone_replica::{Causes, Change, Delta, Entry, Record, Sequence, Stamp, TypedLimits, Upkeep};
+use isochrone_replica::{Causes, Change, Delta, Entry, Record, Sequence, Stamp, State, TypedLimits, Upkeep};
 use serde::Serialize;
 
 /// A name is empty or too long.
@@ -268,6 +268,12 @@ pub struct Before {
     pub expires_at: Option<WallMicros>,
 }
 
+impl Before {
+    pub(crate) fn of(record: &Record) -> Self {
+        Self { version: record.version, live: !matches!(record.state, State::Tombstone), expires_at: record.expires_at() }
+    }
+}
+
 /// The result of one entry of a [`WriteSet`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct Outcome {
@@ -287,7 +293,7 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// Returns the outcome of a write to the write-back cache, which reports only a position in the operation log.
+    /// Returns the outcome of a direct write to the cache, which reports only a position in the operation log.
     pub(crate) fn logged(sequence: Sequence) -> Self {
         Self { before: None, after: Version::default(), taken: true, gap: false, logged: Some(sequence), state: None }
     }

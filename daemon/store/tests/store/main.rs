@@ -1,6 +1,10 @@
 //! Integration tests of the eventual and the strong store.
 
+mod cache;
+mod cache_files;
 mod digests;
+mod direct_writes;
+mod migration;
 mod power_loss;
 mod store;
 mod strong;
@@ -9,4 +13,3 @@ mod strong_power_loss;
 mod strong_support;
 mod support;
 mod typed;
-mod write_back;

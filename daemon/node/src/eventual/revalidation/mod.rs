@@ -33,7 +33,7 @@ use crate::options::Mutation;
 use crate::wire;
 
 const PROGRESS: FactKey = FactKey::fixed("received");
-/// A write that was received may wait in the write-back cache's queue while a later commit is synced.
+/// A write that was received may wait in the cache's queue while a later commit is synced.
 const QUEUE_MARGIN_MICROS: u64 = 2_000_000;
 const CONCURRENT_PEERS: usize = 4;
 

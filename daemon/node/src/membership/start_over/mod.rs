@@ -36,7 +36,7 @@ const MARKER: &str = "start-over.json";
 /// The version of the marker file. Other versions are rejected.
 const FORMAT: u32 = 1;
 /// The files that are moved aside, in this order.
-const STORES: [&str; 3] = ["data.redb", "strong.redb", "council.redb"];
+const STORES: [&str; 4] = ["data.redb", "data.redb-cache", "strong.redb", "council.redb"];
 /// The subdirectory for writes that can be imported, with one file per namespace.
 const UNACKNOWLEDGED: &str = "unacknowledged";
 /// The file that lists the writes that cannot be imported.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use isochrone_ident::{Hlc, Incarnation, NodeId, Version, WallMicros};
-use isochrone_replica::{Causes, Live, Record, RedisObject, State};
+use isochrone_replica::{Causes, Live, Record, RedisObject, State, is_object_version};
 use serde::{Deserialize, Serialize};
 use smallvec::{Array, SmallVec};
 
@@ -121,7 +121,7 @@ pub(super) fn pack<T>(
     let head = |flags| [name.kind | long_key | flags, ns, low, high];
     let Some(record) = record else { return Some(join(&[&head(0)[..head_bytes], name.key])) };
     let causes = record.causes.as_deref().map(Cow::Borrowed);
-    let (mut object, mut version, incarnation) = (Vec::new(), record.version, record.version.incarnation.0.to_le_bytes());
+    let mut object = Vec::new();
     let (flags, value, more) = match &record.state {
         State::Live(Live { value, content_type, expires_at }) => {
             (IS_LIVE, value.as_ref(), RareFields { expires_at: *expires_at, content_type: content_type.as_deref(), causes })
@@ -130,16 +130,17 @@ pub(super) fn pack<T>(
         State::Typed(_) => {
             let small = record.as_object().filter(|object| object.is_small())?;
             object.reserve(small.bytes());
-            small.pack(version, &mut object);
-            let is_round = version.incarnation.0.trailing_zeros() >= u32::BITS;
-            version.incarnation = if is_round { version.incarnation } else { Incarnation(0) };
-            (
-                if is_round { IS_OBJECT } else { IS_OBJECT | HAS_INCARNATION },
-                object.as_slice(),
-                RareFields { causes, ..RareFields::default() },
-            )
+            small.pack(record.version, &mut object);
+            (IS_OBJECT, object.as_slice(), RareFields { causes, ..RareFields::default() })
         }
     };
+    let mut version = record.version;
+    let incarnation = version.incarnation.0.to_le_bytes();
+    let is_shared = !is_object_version(version) || version.incarnation.0.trailing_zeros() >= u32::BITS;
+    if !is_shared {
+        version.incarnation = Incarnation(0);
+    }
+    let flags = if is_shared { flags } else { flags | HAS_INCARNATION };
     let (flags, more) =
         if more == RareFields::default() { (flags, Vec::new()) } else { (flags | HAS_MORE, postcard::to_extend(&more, Vec::new()).ok()?) };
     let (writer, time) = (dictionary.writer(version)?, version.hlc.0.to_le_bytes());

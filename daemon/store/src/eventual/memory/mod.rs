@@ -32,7 +32,7 @@ use std::sync::{Mutex, MutexGuard};
 
 use foldhash::SharedSeed;
 use foldhash::quality::SeedableRandomState;
-use isochrone_ident::lock;
+use isochrone_ident::{Slot, lock};
 use isochrone_replica::Record;
 
 use super::cached_read::{PrefetchList, touch};
@@ -41,6 +41,7 @@ pub(crate) use arena::{CopyArena, CopyHandle, reserve_one};
 pub(crate) use copy::PACKED_BYTES_MAX;
 use hot_copies::{HotCopies, HotLookup, HotPosition};
 pub(crate) use name::BorrowedName;
+pub(crate) use s3_fifo::GhostNames;
 use s3_fifo::StripeCopies;
 
 /// The number of stripes, a power of two. With more stripes, fewer fills are rejected because of a commit to another key.
@@ -74,7 +75,7 @@ pub(crate) struct MemoryTier {
     /// The size of all copies in the stripes. It changes only under the affected stripe's lock, so it never underflows.
     bytes: AtomicU64,
     bytes_max: u64,
-    /// The part of the budget that is lent to the write-back cache.
+    /// The part of the budget that is lent to the cache of evictable keys.
     lent: AtomicU64,
     /// The stripe that evicts next.
     next_stripe: AtomicUsize,
@@ -114,15 +115,29 @@ impl MemoryTier {
         self.lock(stripe_of(hash)).copies.find(name, hash)
     }
 
-    /// See [`Store::prefetch`](crate::Store::prefetch).
-    pub(crate) fn prefetch<'a>(&self, names: impl Iterator<Item = BorrowedName<'a>>) {
-        let wanted: PrefetchList<_> =
-            names.map(|name| self.hasher.hash_one(name)).map(|hash| (&self.stripes[stripe_of(hash)], hash)).collect();
-        touch(wanted.iter().map(|(stripe, _)| stripe.is_poisoned()));
-        let locked: PrefetchList<_> = wanted.iter().filter_map(|(stripe, hash)| Some((stripe.try_lock().ok()?, *hash))).collect();
-        CopyArena::prefetch_copies(
-            &locked.iter().filter_map(|(stripe, hash)| stripe.copies.likely_copy(*hash)).collect::<PrefetchList<_>>(),
-        );
+    /// Returns how often a copy was read since the last call, up to 3. A hot copy counts only a sample of its reads, so it is dropped,
+    /// and the next read is sure to count.
+    pub(crate) fn take_hits(&self, name: BorrowedName<'_>) -> u8 {
+        let hash = self.hasher.hash_one(name);
+        self.hot.invalidate_stripe(stripe_of(hash));
+        self.lock(stripe_of(hash)).copies.take_credits(name, hash)
+    }
+
+    /// See [`Store::prefetch`](crate::Store::prefetch). Returns the names that seem to have no copy here.
+    pub(crate) fn prefetch<'a>(&self, names: &[(Slot, BorrowedName<'a>)]) -> PrefetchList<(Slot, BorrowedName<'a>)> {
+        let hashes: PrefetchList<_> = names.iter().map(|(_, name)| self.hasher.hash_one(name)).collect();
+        touch(hashes.iter().map(|hash| self.stripes[stripe_of(*hash)].is_poisoned()));
+        let locked: PrefetchList<_> = hashes.iter().map(|hash| self.stripes[stripe_of(*hash)].try_lock().ok()).collect();
+        let mut copies = PrefetchList::new();
+        let mut absent = PrefetchList::new();
+        for ((stripe, hash), name) in locked.iter().zip(hashes).zip(names) {
+            match stripe.as_ref().and_then(|stripe| stripe.copies.likely_copy(hash)) {
+                Some(copy) => copies.push(copy),
+                None => absent.push(*name),
+            }
+        }
+        CopyArena::prefetch_copies(&copies);
+        absent
     }
 
     /// Promotes a record that was found elsewhere in memory after the miss `missed`. The caller must keep it from changing during the call.
@@ -139,7 +154,7 @@ impl MemoryTier {
         self.hot.invalidate_stripe(stripe_of(hash));
     }
 
-    /// Sets how much of the budget is lent to the write-back cache, and evicts as needed.
+    /// Sets how much of the budget is lent to the cache of evictable keys, and evicts as needed.
     pub(crate) fn lend(&self, bytes: u64) {
         self.lent.store(bytes, Ordering::Relaxed);
         self.evict_to_budget();

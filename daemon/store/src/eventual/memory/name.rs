@@ -10,9 +10,9 @@ use crate::eventual::write_set::Changed;
 /// A record's namespace, kind and key, borrowed so that a lookup does not allocate. Names sort like their rows.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BorrowedName<'a> {
-    pub(super) ns: &'a [u8],
-    pub(super) kind: u8,
-    pub(super) key: &'a [u8],
+    pub(crate) ns: &'a [u8],
+    pub(crate) kind: u8,
+    pub(crate) key: &'a [u8],
 }
 
 impl<'a> BorrowedName<'a> {
@@ -24,8 +24,24 @@ impl<'a> BorrowedName<'a> {
         Self::new(&changed.ns, changed.kind, changed.key.as_bytes())
     }
 
-    pub(crate) const fn ns(self) -> &'a [u8] {
-        self.ns
+    /// Borrows the name from a record's row key.
+    pub(crate) fn of_row(row: &'a [u8]) -> Option<Self> {
+        let name = row.get(size_of::<u16>()..)?;
+        let end = name.iter().position(|byte| Kind::of_number(*byte).is_some())?;
+        Some(Self { ns: &name[..end], kind: name[end], key: &name[end + 1..] })
+    }
+
+    /// Returns the same name, borrowed from `buffer`.
+    pub(crate) fn copy_into(self, buffer: &mut Vec<u8>) -> BorrowedName<'_> {
+        buffer.clear();
+        buffer.extend_from_slice(self.ns);
+        buffer.extend_from_slice(self.key);
+        let (ns, key) = buffer.split_at(self.ns.len());
+        BorrowedName { ns, kind: self.kind, key }
+    }
+
+    pub(crate) fn namespace(self) -> Option<Namespace> {
+        Namespace::new(std::str::from_utf8(self.ns).ok()?).ok()
     }
 
     /// Returns the key if the namespace and kind match.
@@ -35,8 +51,7 @@ impl<'a> BorrowedName<'a> {
 
     /// Converts to owned parts. Returns `None` if any part is invalid.
     pub(crate) fn parse(self) -> Option<(Namespace, Kind, Key)> {
-        let ns = Namespace::new(std::str::from_utf8(self.ns).ok()?).ok()?;
-        Some((ns, Kind::of_number(self.kind)?, Key::from_slice(self.key).ok()?))
+        Some((self.namespace()?, Kind::of_number(self.kind)?, Key::from_slice(self.key).ok()?))
     }
 
     /// Returns a short hash of the key, for fast comparisons.

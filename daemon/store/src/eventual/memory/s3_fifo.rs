@@ -111,7 +111,7 @@ impl CopyRings {
 
 /// The ghost entries: a direct-mapped table of fingerprints of keys that were evicted without a hit. It has at least one entry per copy.
 #[derive(Default)]
-struct GhostNames(Vec<u16>);
+pub(crate) struct GhostNames(Vec<u16>);
 
 impl GhostNames {
     /// Returns a key's table entry and its fingerprint, which is never zero.
@@ -120,7 +120,7 @@ impl GhostNames {
         self.0.get_mut(usize::try_from(place).ok()?).map(|held| (held, (hash & 0xffff) as u16 | 1))
     }
 
-    fn keep(&mut self, hash: u64, copies: usize) {
+    pub(crate) fn keep(&mut self, hash: u64, copies: usize) {
         if self.0.len() < copies {
             self.0 = vec![0; copies * 2];
         }
@@ -129,7 +129,7 @@ impl GhostNames {
         }
     }
 
-    fn take(&mut self, hash: u64) -> bool {
+    pub(crate) fn take(&mut self, hash: u64) -> bool {
         self.position_of(hash).is_some_and(|(held, fingerprint)| *held == fingerprint && std::mem::take(held) > 0)
     }
 }
@@ -151,6 +151,11 @@ impl StripeCopies {
         let credits = &mut ring.credits[at.place()];
         *credits = CREDITS_MAX.min(*credits + 1);
         arena.record(ring.copies[at.place()])
+    }
+
+    /// Returns a copy's credits, and resets them.
+    pub(super) fn take_credits(&mut self, name: BorrowedName<'_>, hash: u64) -> u8 {
+        self.position_of(name, hash).map_or(0, |at| std::mem::take(&mut self.rings.of(at.kind()).credits[at.place()]))
     }
 
     /// The copy that a lookup would compare first.

@@ -1,15 +1,14 @@
 //! Removals: garbage collection, dropped slots, eviction, trimming of the operation log, and expiry of stored responses.
 
+use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use isochrone_ident::{Key, Kind, Namespace, Slot, Version, WallMicros};
-use isochrone_replica::{Record, Sequence, is_object_version, supersedes};
+use isochrone_replica::{Record, Sequence};
 
-use super::rows::HeldRecord;
 use super::{CLEANUP_ROWS_MAX, CommitWork};
-use crate::codec::{StoredRecord, parse_record_row, record_row, slot_range};
+use crate::codec::{StoredRecord, parse_record_row, record_row, slot_of_row, slot_range};
 use crate::eventual::losses::SlotLosses;
-use crate::eventual::memory::BorrowedName;
 use crate::eventual::tables::{RowTable, log_cost, number_of};
 use crate::eventual::write_set::{Changed, Placed, Write};
 
@@ -17,23 +16,8 @@ impl CommitWork<'_> {
     /// Removes a record if it still has exactly this version (E7). Returns whether it did.
     pub(crate) fn forget(&mut self, slot: Slot, ns: &Namespace, kind: Kind, key: &Key, version: Version) -> Result<bool, redb::Error> {
         record_row(slot, ns, kind, key.as_bytes(), &mut self.row);
-        // Readers see the merge of a dirty object and the stored one, so both must go or neither.
-        let name = BorrowedName::new(ns, kind, key.as_bytes());
-        self.merge_into_dirty(slot, name)?;
-        let dirty = self.write_back.version_of(slot, name);
-        if dirty.is_some_and(|dirty| is_object_version(dirty) && !supersedes(version, dirty)) {
-            return Ok(false);
-        }
-        // The tables may have an older tombstone underneath a dirty value. The cache drops the value once the key is marked as removed.
-        let is_in_memory = dirty == Some(version);
-        let should_remove = |held: &HeldRecord| {
-            held.version() == Some(version) || is_in_memory && held.version().is_none_or(|held| !supersedes(held, version))
-        };
-        match self.held()?.filter(should_remove) {
-            Some(held) => self.remove(slot, ns, &held),
-            None if is_in_memory => {}
-            None => return Ok(false),
-        }
+        let Some(held) = self.held()?.filter(|held| held.version() == Some(version)) else { return Ok(false) };
+        self.remove(slot, ns, &held);
         self.touch(Changed { slot, ns: ns.clone(), kind, key: key.clone(), version, live: false, removed: true });
         Ok(true)
     }
@@ -49,14 +33,18 @@ impl CommitWork<'_> {
         Ok(true)
     }
 
-    /// Removes up to [`CLEANUP_ROWS_MAX`] of a slot's rows, and all of its dirty values. Returns the number removed.
+    /// Removes up to [`CLEANUP_ROWS_MAX`] of a slot's rows, and as many of its cache entries. Returns the number removed.
     pub(crate) fn drop_of_slot(&mut self, slot: Slot) -> Result<u64, redb::Error> {
         let (from, to) = slot_range(slot);
-        let mut rows = Vec::new();
+        let mut rows: BTreeSet<Vec<u8>> = self.staged.range(from.to_vec()..to.to_vec()).map(|(row, _)| row.clone()).collect();
         for row in self.view().range(RowTable::Records, (Included(&from), Excluded(&to)))?.take(CLEANUP_ROWS_MAX) {
-            rows.push(row?.0.value().to_vec());
+            rows.insert(row?.0.value().to_vec());
         }
-        let count = rows.len() as u64 + self.drop_from_memory(slot);
+        for (ns, kind, key) in self.cache.names(slot, CLEANUP_ROWS_MAX) {
+            record_row(slot, &ns, kind, key.as_bytes(), &mut self.row);
+            rows.insert(self.row.clone());
+        }
+        let count = rows.len() as u64;
         for row in rows {
             self.row = row;
             self.remove_row()?;
@@ -78,7 +66,7 @@ impl CommitWork<'_> {
         Ok(())
     }
 
-    /// Evicts the oldest evictable records while they exceed their budget (E11), trims the operation log, and drops expired or excess
+    /// Evicts the oldest evictable rows while their budget is exceeded (E11), trims the operation log, and drops expired or excess
     /// responses. Each step is bounded. Returns whether work remains.
     pub(crate) fn clean_up(&mut self, trim_through: Sequence, now: WallMicros, losses: &SlotLosses) -> Result<bool, redb::Error> {
         let evicting = self.evict(losses)?;
@@ -87,9 +75,11 @@ impl CommitWork<'_> {
         Ok(evicting || trimming || expiring)
     }
 
+    /// The tables have evictable rows only until they are migrated. They are evicted before any entry of the cache.
     fn evict(&mut self, losses: &SlotLosses) -> Result<bool, redb::Error> {
         for _ in 0..CLEANUP_ROWS_MAX {
-            if self.ledger.evictable_bytes <= self.options.evictable_bytes_max {
+            if self.ledger.evictable_keys == 0 || self.ledger.evictable_bytes + self.cache.usage().cost <= self.options.evictable_bytes_max
+            {
                 return Ok(false);
             }
             let front = self.fronts.evictable.to_be_bytes();
@@ -104,9 +94,8 @@ impl CommitWork<'_> {
             self.fronts.evictable = insertion + 1;
             self.row = row;
             if let Some(held) = self.held()?.filter(|held| held.insertion == Some(insertion)) {
-                if let Ok((slot, ns, kind, key)) = parse_record_row(&self.row) {
+                if let Ok(slot) = slot_of_row(&self.row) {
                     losses.record(slot, held.version().unwrap_or_default().hlc);
-                    self.merge_into_dirty(slot, BorrowedName::new(&ns, kind, key.as_bytes()))?;
                 }
                 self.remove_row()?;
                 self.meters.evicted.add(1);

@@ -1,21 +1,22 @@
 //! A commit in progress. Write sets are applied one after another to a private layer, which becomes visible only when it is complete and
 //! has been added to the WAL.
 
+mod cached;
 mod cleanup;
 mod decoded;
-mod dirty;
 mod plan;
 mod responses;
 mod rows;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::cache::{Cache, PendingFacts, StagedChanges};
 use super::digests::{BucketDifference, DigestCounting};
 use super::layers::{RowLayer, RowLayers, RowView};
 use super::meters::EventualMeters;
+use super::shared::EventualShared;
 use super::stats::SlotTotals;
 use super::tables::{EventualLedger, RowTable, SlotLedger, log_cost, record_cost, response_cost};
-use super::write_back::{PendingFacts, WriteBack};
 use super::write_set::{Changed, Committed, FactKey, Placed, Write, WriteSet};
 use crate::codec::{CorruptBytes, StoredFact, record_row, seal};
 use crate::{StoreOptions, WriteError};
@@ -24,7 +25,6 @@ use isochrone_ident::{Slot, WallMicros};
 use isochrone_replica::internal::oldest_write;
 
 use decoded::DecodedStates;
-pub(crate) use dirty::Registration;
 
 /// The maximum number of rows per commit for each kind of cleanup: eviction, log trimming and response expiry. It bounds a commit's
 /// duration. A commit that appends to the operation log trims more.
@@ -54,8 +54,11 @@ pub(crate) struct CommitWork<'t> {
     /// The last value of each changed fact. They are written once, at the end.
     changed_facts: BTreeMap<&'t FactKey, Option<&'t Bytes>>,
     touched: Vec<Changed>,
-    dirty_changes: Vec<Changed>,
-    write_back: &'t WriteBack,
+    registered: Vec<Changed>,
+    cache: &'t Cache,
+    /// Whether evictable keys are written to the cache.
+    may_cache: bool,
+    staged: StagedChanges,
     counting: &'t DigestCounting,
     differences: Vec<BucketDifference>,
     recount: BTreeSet<Slot>,
@@ -73,6 +76,8 @@ pub(crate) struct TableFronts {
     log: u64,
     evictable: u64,
     expiry: Vec<u8>,
+    /// The last row that the migration has examined, or `None` once it is complete.
+    migrated: Option<Vec<u8>>,
 }
 
 /// The committer's state between commits.
@@ -88,7 +93,13 @@ impl CommitterState {
     /// Loads the state as of the last commit.
     pub(crate) fn read(layers: &RowLayers) -> Result<Result<Self, CorruptBytes>, redb::Error> {
         let (ledger, slots) = (EventualLedger::read(layers)?, SlotLedger::read(layers)?);
-        Ok(ledger.and_then(|ledger| Ok(Self { ledger, fronts: TableFronts::default(), slots: slots?, decoded: DecodedStates::default() })))
+        let fronts = TableFronts { migrated: Some(Vec::new()), ..TableFronts::default() };
+        Ok(ledger.and_then(|ledger| Ok(Self { ledger, fronts, slots: slots?, decoded: DecodedStates::default() })))
+    }
+
+    /// Whether the tables have evictable rows that can be migrated.
+    pub(crate) const fn has_rows_to_migrate(&self) -> bool {
+        self.ledger.evictable_keys > 0 && self.fronts.migrated.is_some()
     }
 }
 
@@ -101,8 +112,9 @@ pub(crate) struct CommitChanges {
     pub(crate) slots: BTreeMap<Slot, SlotTotals>,
     /// Keys whose cached copies must be invalidated.
     pub(crate) touched: Vec<Changed>,
-    /// Keys whose new values are only in the write-back cache. They are reported to the observer, but not invalidated.
-    pub(crate) dirty_changes: Vec<Changed>,
+    /// Keys that were written directly. They are reported to the observer, but not invalidated.
+    pub(crate) registered: Vec<Changed>,
+    pub(crate) staged: StagedChanges,
     /// The changes to the digests (E6).
     pub(crate) differences: Vec<BucketDifference>,
     /// Slots whose digests must be rebuilt afterwards.
@@ -113,9 +125,10 @@ impl<'t> CommitWork<'t> {
     pub(crate) fn on(
         below: &'t RowLayers,
         state: &'t CommitterState,
-        (counting, write_back): (&'t DigestCounting, &'t WriteBack),
+        counting: &'t DigestCounting,
         options: &'t StoreOptions,
-        meters: &'t EventualMeters,
+        shared: &'t EventualShared,
+        may_cache: bool,
     ) -> Self {
         Self {
             below,
@@ -127,8 +140,10 @@ impl<'t> CommitWork<'t> {
             changed_slots: BTreeMap::new(),
             changed_facts: BTreeMap::new(),
             touched: Vec::new(),
-            dirty_changes: Vec::new(),
-            write_back,
+            registered: Vec::new(),
+            cache: &shared.cache,
+            may_cache,
+            staged: StagedChanges::new(),
             counting,
             differences: Vec::new(),
             recount: BTreeSet::new(),
@@ -136,7 +151,7 @@ impl<'t> CommitWork<'t> {
             row: Vec::new(),
             sealed: Vec::new(),
             options,
-            meters,
+            meters: &shared.meters,
         }
     }
 
@@ -270,8 +285,8 @@ impl<'t> CommitWork<'t> {
     /// Writes the facts and returns the changes. The committer writes the totals, into every frame and into each checkpoint.
     pub(crate) fn finish(mut self) -> CommitChanges {
         self.write_facts();
-        let Self { batch, ledger, fronts, changed_slots: slots, touched, dirty_changes, differences, recount, .. } = self;
-        CommitChanges { batch, ledger, fronts, slots, touched, dirty_changes, differences, recount }
+        let Self { batch, ledger, fronts, changed_slots: slots, touched, registered, staged, differences, recount, .. } = self;
+        CommitChanges { batch, ledger, fronts, slots, touched, registered, staged, differences, recount }
     }
 }
 

@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use isochrone_ident::{Kind, Version};
 use isochrone_replica::internal::{ObjectChanges, extend_open_lives};
-use isochrone_replica::{Applied, Causes, Change, ChangeRefused, Conflict, Delta, Record, Stamp, State, Typed, TypedLimits, Upkeep};
+use isochrone_replica::{
+    Applied, Causes, Change, ChangeRefused, Conflict, Delta, Record, Stamp, State, Typed, TypedLimits, Upkeep, supersedes,
+};
 
 use super::CommitWork;
 use super::decoded::DecodedStates;
@@ -86,8 +88,10 @@ impl CommitWork<'_> {
 
     fn plan_one<'s>(&mut self, placed: &'s Placed, overlay: &PlanOverlay) -> Result<Result<EntryPlan<'s>, ChangeRefused>, redb::Error> {
         self.set_row(placed);
-        if self.is_covered_in_memory(placed) {
-            return Ok(Ok(EntryPlan { held: None, follows: false, verdict: EntryVerdict::Keep }));
+        if !overlay.contains_key(&self.row)
+            && let Some(plan) = self.plan_by_version(placed)
+        {
+            return Ok(Ok(plan));
         }
         let (held, follows, verdict) = match overlay.get(&self.row) {
             Some(record) => {
@@ -101,6 +105,22 @@ impl CommitWork<'_> {
             },
         };
         Ok(verdict.map(|verdict| EntryPlan { held, follows, verdict }))
+    }
+
+    /// Plans a write to a cached value without reading that, if one of the two versions includes the other.
+    fn plan_by_version<'s>(&self, placed: &'s Placed) -> Option<EntryPlan<'s>> {
+        let Write::Merge(record) = &placed.write else { return None };
+        if !placed.evictable || placed.kind != Kind::Value || record.kind() != Kind::Value {
+            return None;
+        }
+        let held = self.held_in_cache()?;
+        let version = held.version()?;
+        let verdict = match (supersedes(record.version, version), supersedes(version, record.version)) {
+            (true, false) => EntryVerdict::put_unchanged(record),
+            (false, true) => EntryVerdict::Keep,
+            _ => return None,
+        };
+        Some(EntryPlan { held: Some(held), follows: false, verdict })
     }
 
     /// Executes the plan for one entry.

@@ -1,10 +1,11 @@
 //! Reading, writing and removing a single record, together with its index entries and totals.
 
-use isochrone_ident::{Namespace, Slot, Version};
-use isochrone_replica::{Fingerprint, Record, Sequence};
+use isochrone_ident::{Kind, Namespace, Slot, Version};
+use isochrone_replica::{Fingerprint, Record, Sequence, State};
 
 use super::CommitWork;
 use crate::codec::{StoredOperation, StoredRecord, fingerprint};
+use crate::eventual::cache::CachedRecord;
 use crate::eventual::digests::BucketDifference;
 use crate::eventual::stats::SlotTotals;
 use crate::eventual::tables::{RowTable, log_cost, record_cost};
@@ -20,30 +21,58 @@ pub(super) struct HeldRecord {
     row_fingerprint: Option<Fingerprint>,
     /// `None` when the row is corrupt.
     pub(super) before: Option<Before>,
+    /// Whether it is in the cache. If so, it has no part in the tables' totals and indices.
+    is_cached: bool,
 }
 
 impl HeldRecord {
+    pub(super) const fn cached(before: Before) -> Self {
+        Self { cost: 0, insertion: None, row_fingerprint: None, before: Some(before), is_cached: true }
+    }
+
     pub(super) fn version(&self) -> Option<Version> {
         self.before.map(|before| before.version)
     }
 }
 
+fn before_of(stored: &StoredRecord<'_>) -> Before {
+    Before { version: stored.version, live: stored.is_live(), expires_at: stored.expires_at() }
+}
+
 impl CommitWork<'_> {
     /// Returns the metadata of the record at `self.row`.
     pub(super) fn held(&self) -> Result<Option<HeldRecord>, redb::Error> {
-        Ok(self.inspect_row(|_| ())?.map(|(held, ())| held))
+        match self.held_in_cache() {
+            Some(held) => Ok(Some(held)),
+            None => Ok(self.inspect_table_row(|_| ())?.map(|(held, ())| held)),
+        }
     }
 
     /// Returns the metadata of the record at `self.row`, and the result of `see`, which gets `None` if the record is corrupt.
     pub(super) fn inspect_row<T>(&self, see: impl FnOnce(Option<StoredRecord<'_>>) -> T) -> Result<Option<(HeldRecord, T)>, redb::Error> {
+        match self.cached_record() {
+            Some(CachedRecord::Dirty(record)) => {
+                let stored = StoredRecord::of(&record, None);
+                if record.kind() != Kind::Value {
+                    self.decoded.keep(&stored, &record, self.options.memory_bytes_max);
+                }
+                Ok(Some((HeldRecord::cached(Before::of(&record)), see(Some(stored)))))
+            }
+            Some(CachedRecord::Flushed(value)) => {
+                Ok(value.stored().ok().map(|stored| (HeldRecord::cached(before_of(&stored)), see(Some(stored)))))
+            }
+            None => self.inspect_table_row(see),
+        }
+    }
+
+    fn inspect_table_row<T>(&self, see: impl FnOnce(Option<StoredRecord<'_>>) -> T) -> Result<Option<(HeldRecord, T)>, redb::Error> {
         let Some(found) = self.view().get(RowTable::Records, &self.row)? else { return Ok(None) };
         let cost = record_cost(&self.row, found.value().len());
         let Ok(stored) = StoredRecord::unseal(&self.row, found.value()) else {
-            return Ok(Some((HeldRecord { cost, insertion: None, row_fingerprint: None, before: None }, see(None))));
+            return Ok(Some((HeldRecord { cost, insertion: None, row_fingerprint: None, before: None, is_cached: false }, see(None))));
         };
-        let before = Before { version: stored.version, live: stored.is_live(), expires_at: stored.expires_at() };
-        let held =
-            HeldRecord { cost, insertion: stored.insertion, row_fingerprint: self.row_fingerprint(found.value()), before: Some(before) };
+        let row_fingerprint = self.row_fingerprint(found.value());
+        let held = HeldRecord { cost, insertion: stored.insertion, row_fingerprint, before: Some(before_of(&stored)), is_cached: false };
         Ok(Some((held, see(Some(stored)))))
     }
 
@@ -54,19 +83,28 @@ impl CommitWork<'_> {
 
     /// Replaces `held` at `self.row` with `record`, and marks the key as changed.
     pub(super) fn put(&mut self, placed: &Placed, record: &Record, held: Option<&HeldRecord>) {
-        let live = self.put_row(placed, record, held);
+        let is_for_cache = placed.evictable && self.may_cache;
+        let (held, moved) = if held.is_some_and(|held| held.is_cached != is_for_cache) { (None, held) } else { (held, None) };
+        if let Some(moved) = moved {
+            self.remove(placed.slot, &placed.ns, moved);
+        }
+        if is_for_cache {
+            self.stage(Some(record.clone()), held);
+        } else {
+            self.put_row(placed, record, held);
+        }
+        let live = !matches!(record.state, State::Tombstone);
         let Placed { slot, ns, kind, key, .. } = placed;
         self.touch(Changed { slot: *slot, ns: ns.clone(), kind: *kind, key: key.clone(), version: record.version, live, removed: false });
     }
 
-    /// Replaces `held` at `self.row` with `record`. Returns whether the record is live.
-    pub(super) fn put_row(&mut self, placed: &Placed, record: &Record, held: Option<&HeldRecord>) -> bool {
+    /// Replaces `held` at `self.row` of the tables with `record`.
+    fn put_row(&mut self, placed: &Placed, record: &Record, held: Option<&HeldRecord>) {
         if let Some(insertion) = held.and_then(|held| held.insertion) {
             self.batch.remove(RowTable::Evictable, &insertion.to_be_bytes());
         }
         let insertion = placed.evictable.then(|| self.insert_evictable());
         let stored = StoredRecord::of(record, insertion);
-        let live = stored.is_live();
         self.decoded.keep(&stored, record, self.options.memory_bytes_max);
         stored.seal(&self.row, &mut self.sealed);
         self.batch.insert(RowTable::Records, &self.row, &self.sealed, held.is_none());
@@ -79,7 +117,6 @@ impl CommitWork<'_> {
         }
         self.account_held(placed.slot, cost, placed.evictable);
         self.count(placed.slot, &placed.ns, held, self.row_fingerprint(&self.sealed));
-        live
     }
 
     fn insert_evictable(&mut self) -> u64 {
@@ -108,6 +145,9 @@ impl CommitWork<'_> {
 
     /// Removes the record `held` at `self.row`, and its index entries.
     pub(super) fn remove(&mut self, slot: Slot, ns: &Namespace, held: &HeldRecord) {
+        if held.is_cached {
+            return self.stage(None, Some(held));
+        }
         self.batch.remove(RowTable::Records, &self.row);
         self.batch.remove(RowTable::Names, &self.row[2..]);
         if let Some(insertion) = held.insertion {

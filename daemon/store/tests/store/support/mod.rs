@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros};
 use isochrone_replica::{Live, Record};
-use isochrone_store::{Driver, Medium, Placed, SimDisk, Store, StoreOptions, Write, WriteSet};
+use isochrone_store::{Driver, Durability, Medium, Placed, SimDisk, Store, StoreOptions, Write, WriteSet};
 
 pub(crate) fn run<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime").block_on(future)
@@ -89,4 +89,26 @@ pub(crate) fn delete(text: &str, hlc: u64) -> WriteSet {
 
 pub(crate) fn read(store: &Store, name: &str, text: &str) -> Option<Record> {
     store.get(slot_of(text.as_bytes()), &ns(name), Kind::Value, text.as_bytes()).expect("reads")
+}
+
+/// Runs in virtual time, so waiting costs nothing.
+pub(crate) fn run_paused<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime").block_on(future)
+}
+
+/// A write to the evictable namespace.
+pub(crate) fn relaxed(text: &str, record: Record) -> WriteSet {
+    WriteSet { durability: Durability::Relaxed, log: true, ..WriteSet::of(vec![placed("cache", text, record)]) }
+}
+
+pub(crate) fn put_in_memory(store: &Store, text: &str, record: Record) -> Result<(), WriteSet> {
+    store.commit_in_memory(relaxed(text, record), || Box::new(|_| ()))
+}
+
+/// Writes to the evictable namespace as a daemon without peers does, and waits until the write is registered.
+pub(crate) async fn cache(store: &Store, text: &str, record: Record) {
+    if let Err(set) = store.commit_in_memory(WriteSet { log: false, ..relaxed(text, record) }, || Box::new(|_| ())) {
+        store.commit(set).await.expect("commits");
+    }
+    tokio::time::sleep(Duration::from_millis(2)).await;
 }

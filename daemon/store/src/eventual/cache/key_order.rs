@@ -1,4 +1,4 @@
-//! Lists the dirty values of all slots in key order.
+//! Lists the entries of all slots in key order.
 //!
 //! Each slot is sorted, so a page is a merge of 4,096 lists. Searching all of them for the start of the page takes milliseconds. A cursor
 //! therefore remembers each slot's first key, and the next page searches only the slots that have changed. Cursors never affect the result.
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use isochrone_ident::{Key, Kind, Namespace, SLOTS, Slot, lock};
 
-use super::WriteBack;
+use super::Cache;
 use crate::eventual::memory::BorrowedName;
 
 /// Each takes about 230 KiB.
@@ -70,11 +70,11 @@ impl ListingCursors {
     }
 }
 
-impl WriteBack {
+impl Cache {
     /// Returns the first `count_max` keys that start with `prefix` and come after `after`, in order, with their slots. `after` must not be
     /// less than `prefix`.
     pub(crate) fn keys(&self, ns: &Namespace, kind: Kind, prefix: &[u8], after: Option<&[u8]>, count_max: usize) -> Vec<(Key, Slot)> {
-        if self.is_empty() || !self.has_held(ns.as_str().as_bytes()) {
+        if !self.namespaces.get(ns).has_entries {
             return Vec::new();
         }
         let from = after.map_or_else(|| prefix.to_vec(), successor);
@@ -105,11 +105,13 @@ impl WriteBack {
 
     /// Returns the slot's first key that is not less than `from`. `head` is less than that, unless the slot has changed since.
     fn advance(&self, slot: Slot, head: &SlotHead, (ns, kind): (&Namespace, Kind), from: &[u8]) -> SlotHead {
-        let (values, from) = (self.lock(slot), BorrowedName::new(ns, kind, from));
+        let entries = self.lock(slot);
+        let from = BorrowedName::new(ns, kind, from);
+        let name_at = |position: usize| (position < entries.len()).then(|| entries.name_at(position));
         let generation = self.cursors.generation(slot);
-        let is_adjacent = head.generation == generation && values.name_at(head.position + 1).is_none_or(|name| name >= from);
-        let position = if is_adjacent { head.position + 1 } else { values.start(from) };
-        let key = values.name_at(position).and_then(|name| Key::from_slice(name.key_in(ns, kind)?).ok());
+        let is_adjacent = head.generation == generation && name_at(head.position + 1).is_none_or(|name| name >= from);
+        let position = if is_adjacent { head.position + 1 } else { entries.start(from) };
+        let key = name_at(position).and_then(|name| Key::from_slice(name.key_in(ns, kind)?).ok());
         SlotHead { key, position, generation }
     }
 }
@@ -122,13 +124,17 @@ fn successor(key: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+    use std::sync::Arc;
 
-    use isochrone_ident::Version;
+    use isochrone_ident::{Version, WallMicros};
     use isochrone_replica::{Live, Record};
     use proptest::prelude::*;
 
     use super::*;
+    use crate::eventual::losses::SlotLosses;
     use crate::eventual::memory::MemoryTier;
+    use crate::eventual::meters::EventualMeters;
+    use crate::{Driver, StoreOptions};
 
     #[derive(Debug, Clone)]
     enum Step {
@@ -153,7 +159,8 @@ mod tests {
         fn a_page_is_the_same_whatever_was_listed_before(
             steps in prop::collection::vec((0..2_usize, prop::collection::vec(0..3_u8, 1..4), step()), 0..150),
         ) {
-            let (memory, write_back) = (MemoryTier::new(1 << 20, 1), WriteBack::new(1 << 20, 1 << 20));
+            let options = StoreOptions::new(Driver::Thread, Arc::new(|| WallMicros(0)), Arc::new(|_| ()));
+            let cache = Cache::new(&options, MemoryTier::new(1 << 20, 1).into(), SlotLosses::new().into(), EventualMeters::new().into());
             let mut models = ["one", "other"].map(|name| (Namespace::new(name).expect("a name"), BTreeSet::new()));
             let record = Record::live(Version::default(), Live { value: "v".into(), content_type: None, expires_at: None });
             for (model, key, step) in steps {
@@ -161,18 +168,19 @@ mod tests {
                 let (name, listed) = (BorrowedName::new(ns, Kind::Value, &key), (Key::from_slice(&key).expect("a key"), slot));
                 match step {
                     Step::Put => {
-                        write_back.put(slot, name, (&record, None), false, &memory);
+                        cache.namespaces.record_entry(ns);
+                        cache.put(slot, name, &record, None, false);
                         model.insert(listed);
                     }
                     Step::Remove => {
-                        write_back.remove(slot, name, record.version);
+                        cache.edit(slot, |entries| entries.position_of(name).map(|position| entries.remove(position)));
                         model.remove(&listed);
                     }
                     Step::List { prefix_bytes, is_after_key, count } => {
                         let (prefix, after) = (&key[..prefix_bytes], is_after_key.then_some(&key[..]));
                         let wanted = model.iter().filter(|(key, _)| key.as_bytes().starts_with(prefix) && Some(key.as_bytes()) > after);
                         let expected: Vec<_> = wanted.take(count).cloned().collect();
-                        prop_assert_eq!(write_back.keys(ns, Kind::Value, prefix, after, count), expected);
+                        prop_assert_eq!(cache.keys(ns, Kind::Value, prefix, after, count), expected);
                     }
                 }
             }

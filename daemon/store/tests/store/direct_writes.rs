@@ -1,11 +1,11 @@
-//! E11: the write-back cache, and its interaction with the durable tier.
+//! E11: direct writes to the cache, and their interaction with commits and flushes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::support::{World, key, live, ns, placed, read, slot_of, version};
+use crate::support::{World, key, live, ns, placed, put_in_memory, read, relaxed, run_paused, slot_of, version};
 use isochrone_ident::{Hlc, Kind, NodeId, Version, WallMicros};
 use isochrone_replica::{CollectionKind, Edit, EditStamp, Record, Sequence, State};
 use isochrone_store::{CachedWrite, Durability, Medium, Store, StoreOptions, WriteSet};
@@ -15,19 +15,6 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
 const KEYS: u64 = 40;
-
-/// Runs in virtual time, so waiting costs nothing.
-fn run<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime").block_on(future)
-}
-
-fn relaxed(text: &str, record: Record) -> WriteSet {
-    WriteSet { durability: Durability::Relaxed, log: true, ..WriteSet::of(vec![placed("cache", text, record)]) }
-}
-
-fn put_in_memory(store: &Store, text: &str, record: Record) -> Result<(), WriteSet> {
-    store.commit_in_memory(relaxed(text, record), || Box::new(|_| ()))
-}
 
 /// The value that is read, if there is one.
 fn value(store: &Store, text: &str) -> Option<Record> {
@@ -148,7 +135,7 @@ impl Case {
 fn e11_all_reads_match_a_model_whether_values_are_dirty_or_on_disk() {
     let (mut lost, mut in_memory) = (0, 0);
     for seed in 0..20 {
-        run(async {
+        run_paused(async {
             let mut case = Case { world: World::default(), random: StdRng::seed_from_u64(seed), hlc: 0, model: Model::new(), in_memory: 0 };
             for life in 0..4 {
                 let store = case.world.open_with(case.options());
@@ -178,12 +165,12 @@ fn e11_all_reads_match_a_model_whether_values_are_dirty_or_on_disk() {
             in_memory += case.in_memory;
         });
     }
-    assert!(in_memory > 3_000 && lost > 30, "{in_memory} values went to the write-back cache, and crashes lost {lost}");
+    assert!(in_memory > 3_000 && lost > 30, "{in_memory} values were written directly, and crashes lost {lost}");
 }
 
 #[test]
 fn e11_a_value_that_is_not_rewritten_is_durable_after_some_seconds() {
-    run(async {
+    run_paused(async {
         let world = World::default();
         let store = world.open();
         put_in_memory(&store, "k", live(1, "v")).expect("there is room");
@@ -212,13 +199,13 @@ fn e11_flushes_slow_down_under_heavy_writes_and_catch_up_afterwards() {
         assert_eq!((store.stats().unwritten_bytes, store.stats().evictable_keys), (0, 6_001));
         flushed
     }
-    let (light, heavy) = (run(flushed_beside(10)), run(flushed_beside(200)));
+    let (light, heavy) = (run_paused(flushed_beside(10)), run_paused(flushed_beside(200)));
     assert!(heavy > 0 && heavy * 3 < light, "{heavy} bytes were flushed under heavy load, and {light} under light load");
 }
 
 #[test]
 fn e5_a_dirty_value_is_reported_after_it_is_logged_and_observed() {
-    run(async {
+    run_paused(async {
         let world = World::default();
         let store = world.open();
         let (seen, told) = (Arc::new(Mutex::new(Vec::new())), Arc::new(Mutex::new(Vec::new())));
@@ -246,7 +233,7 @@ fn e5_a_dirty_value_is_reported_after_it_is_logged_and_observed() {
 
 #[test]
 fn a_set_that_must_be_durable_or_does_not_fit_is_returned() {
-    run(async {
+    run_paused(async {
         let world = World::default();
         let store = world.open_with(StoreOptions { memory_bytes_max: 1 << 20, ..world.options() });
         let durable = WriteSet { durability: Durability::Relaxed, ..WriteSet::of(vec![placed("data", "k", live(1, "v"))]) };
@@ -270,7 +257,7 @@ fn a_set_that_must_be_durable_or_does_not_fit_is_returned() {
 
 #[test]
 fn flushed_values_return_their_memory_to_the_read_cache() {
-    run(async {
+    run_paused(async {
         let world = World::default();
         let store = world.open_with(StoreOptions { memory_bytes_max: 1 << 20, ..world.options() });
         let taken = (0..2000).take_while(|number| put_in_memory(&store, &format!("k{number}"), live(1, vec![0; 1000])).is_ok()).count();
@@ -279,15 +266,16 @@ fn flushed_values_return_their_memory_to_the_read_cache() {
         for number in 0..3 * taken {
             let text = format!("k{number}");
             store.commit(relaxed(&text, live(2, vec![0; 1000]))).await.expect("commits");
-            assert!(value(&store, &text).is_some());
         }
+        store.sync().await.expect("syncs");
+        assert!((0..3 * taken).all(|number| value(&store, &format!("k{number}")).is_some()));
         assert!(store.stats().memory_bytes > 320 << 10, "{} bytes", store.stats().memory_bytes);
     });
 }
 
 #[test]
 fn a_full_disk_rejects_new_values_and_registers_pending_ones_later() {
-    run(async {
+    run_paused(async {
         let world = World::default();
         let store = world.open_with(StoreOptions { full_retry: Duration::from_secs(1), ..world.options() });
         store.commit(relaxed("before", live(1, "v"))).await.expect("commits");
@@ -364,7 +352,7 @@ fn with_many_threads_no_read_is_older_than_what_was_acknowledged_before_it() {
 #[test]
 fn r1_the_edits_of_a_redis_object_are_merged_whether_it_is_dirty_or_on_disk() {
     for seed in 0..20 {
-        run(async {
+        run_paused(async {
             let mut case = Case { world: World::default(), random: StdRng::seed_from_u64(seed), hlc: 0, model: Model::new(), in_memory: 0 };
             let (store, mut sent) = (case.world.open_with(case.options()), BTreeMap::<String, Vec<Record>>::new());
             for _ in 0..400 {

@@ -1,4 +1,4 @@
-//! The queue of writes to the write-back cache that no commit has registered yet.
+//! The queue of direct writes that no commit has registered yet.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard};
@@ -11,7 +11,7 @@ use crate::eventual::job::CommitListener;
 use crate::eventual::memory::BorrowedName;
 use crate::eventual::write_set::FactKey;
 
-/// A write to the write-back cache that awaits registration.
+/// A direct write that awaits registration.
 pub(crate) struct PendingWrite {
     pub(crate) slot: Slot,
     pub(crate) ns: Namespace,
@@ -41,8 +41,6 @@ pub(crate) struct ClaimedValue {
     pub(crate) version: Version,
     /// Whether it must be appended to the operation log.
     pub(crate) is_unlogged: bool,
-    /// Whether the tables need not be checked.
-    pub(crate) is_authoritative: bool,
 }
 
 /// Facts that are set with a commit.
@@ -56,7 +54,7 @@ struct PendingItems {
 
 /// Pending writes in arrival order.
 #[derive(Default)]
-pub(super) struct PendingQueue {
+pub(crate) struct PendingQueue {
     waiting: Mutex<PendingItems>,
     wakeup: Notify,
 }
@@ -70,8 +68,12 @@ impl PendingQueue {
         self.lock().pending.len()
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
     /// Queues writes. Only the first wakes the committer, which then takes the others too.
-    pub(super) fn push(&self, pending: impl IntoIterator<Item = PendingWrite>, facts: PendingFacts) {
+    pub(crate) fn push(&self, pending: impl IntoIterator<Item = PendingWrite>, facts: PendingFacts) {
         let mut waiting = self.lock();
         let is_first = waiting.pending.is_empty();
         waiting.pending.extend(pending);
@@ -106,7 +108,7 @@ impl PendingQueue {
     }
 
     /// Waits until there are pending writes.
-    pub(super) async fn wait_for_pending(&self) {
+    pub(crate) async fn wait_for_pending(&self) {
         self.wakeup.notified().await;
     }
 }

@@ -1,0 +1,73 @@
+//! Counts the keys of a cache from the replicas' indices, without listing them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use isochrone_gossip::{Call, PeerBytes};
+use isochrone_ident::{Namespace, NodeId, Slot};
+use isochrone_replica::Session;
+use isochrone_store::internal::ReplicaStore;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::read::ReadPath;
+use crate::cluster::view::ClusterView;
+use crate::wire;
+use crate::wire::error::ExchangeError;
+
+/// Other tasks get a turn after this many slots.
+const SLOTS_AT_ONCE: usize = 256;
+
+/// A call of [`wire::COUNT`]. The response is the number of values, or `None` if the receiver cannot count them this way.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct CountRequest {
+    ns: Namespace,
+    slots: Vec<Slot>,
+    /// The writes that the count must include.
+    session: Session,
+}
+
+impl ReadPath {
+    /// Counts the values of an evictable namespace that have not expired. Returns `None` if the caller must list them instead.
+    pub(crate) async fn count(&self, view: &ClusterView, ns: &Namespace, session: Session, timeout: Duration) -> Option<u64> {
+        let requests = self.assign_slots(view, ns).into_iter().map(|(node, slots)| {
+            let request = CountRequest { ns: ns.clone(), slots, session: session.clone() };
+            async move { self.count_at(node, &request, timeout).await.ok().flatten() }
+        });
+        join_all(requests).await.into_iter().sum()
+    }
+
+    async fn count_at(&self, node: NodeId, request: &CountRequest, timeout: Duration) -> Result<Option<u64>, ExchangeError> {
+        if node == self.local.id() {
+            return self.count_here(request, Instant::now() + timeout).await;
+        }
+        wire::read(&self.local.mesh.ask(node, Call::new(wire::COUNT, wire::encode(request), timeout)).await?)
+    }
+
+    /// Serves [`wire::COUNT`].
+    pub(crate) async fn serve_count(&self, body: &PeerBytes, deadline: Instant) -> Result<Bytes, ExchangeError> {
+        Ok(wire::encode(&self.count_here(&wire::read(body)?, deadline).await?))
+    }
+
+    async fn count_here(&self, request: &CountRequest, deadline: Instant) -> Result<Option<u64>, ExchangeError> {
+        let CountRequest { ns, slots, session } = request;
+        if !self.store.has_only_cached_keys(ns) {
+            return Ok(None);
+        }
+        self.sessions.catch_up(session, deadline).await.map_err(ExchangeError::Behind)?;
+        let now = self.local.now();
+        let flush = self.local.flushes.of(ns);
+        let mut count = 0;
+        for slots in slots.chunks(SLOTS_AT_ONCE) {
+            let view = self.local.view.load_full();
+            // Of a slot that has moved away, the store holds only leftovers (E7).
+            if !slots.iter().all(|slot| view.receives_writes(self.local.id(), ns, *slot)) {
+                return Err(ExchangeError::NotReplica);
+            }
+            count += slots.iter().map(|slot| self.store.count_cached_values(*slot, ns, now, flush)).sum::<u64>();
+            tokio::task::yield_now().await;
+        }
+        Ok(Some(count))
+    }
+}

@@ -1,0 +1,387 @@
+//! The cache entries of one slot.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use isochrone_ident::{Kind, Slot, Version, WallMicros};
+use isochrone_replica::{Live, Record, State};
+
+use super::block::{EntryHead, Location};
+use crate::codec::StoredRecord;
+use crate::eventual::cached_read::touch;
+use crate::eventual::memory::{BorrowedName, CopyArena, CopyHandle, reserve_one};
+
+/// The number of tags compared at a time.
+const TAGS_AT_ONCE: usize = 32;
+/// With more entries, a binary search is faster than a scan of the tags.
+const TAG_SCAN_MAX: usize = 4096;
+/// An entry's memory beyond what its copy counts: the rest of its state, its tickets and its ghost.
+const STATE_BYTES: u64 = 24;
+/// What a cache file holds for an entry beyond its key and the record's payload, and the part of that which is in the head.
+const STORED_BYTES: usize = 48;
+const HEAD_BYTES: usize = 32;
+/// The deadline of an entry that does not expire.
+pub(super) const NEVER: u32 = u32::MAX;
+
+/// An entry's flags.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct EntryFlags(u16);
+
+impl EntryFlags {
+    /// No commit has registered the latest write yet.
+    pub(super) const NEW: Self = Self(1);
+    /// The entry has yet to be appended to the operation log (E5).
+    pub(super) const UNLOGGED: Self = Self(1 << 1);
+    /// The record is in a cache file, and memory has only its head.
+    pub(super) const FLUSHED: Self = Self(1 << 2);
+    /// The flushed record could not be read. The entry counts as absent.
+    pub(super) const DAMAGED: Self = Self(1 << 3);
+    /// The flush queue has a ticket for the entry.
+    pub(super) const QUEUED: Self = Self(1 << 4);
+    /// The entry has not been written since that ticket was queued.
+    pub(super) const IDLE: Self = Self(1 << 5);
+    /// The eviction policy has a ticket for the entry.
+    pub(super) const TRACKED: Self = Self(1 << 6);
+    /// The entry has been read, so the memory tier may have a copy.
+    pub(super) const READ: Self = Self(1 << 7);
+    /// Garbage collection must see the entry, whatever its deadline.
+    pub(super) const COLLECTABLE: Self = Self(1 << 8);
+    /// The record is a tombstone, or a Redis object without contents.
+    pub(super) const DELETED: Self = Self(1 << 9);
+    /// A commit wrote the dirty record, so it is flushed and synced before the next WAL frame.
+    pub(super) const COMMITTED: Self = Self(1 << 10);
+
+    pub(super) const fn has(self, flag: Self) -> bool {
+        self.0 & flag.0 != 0
+    }
+
+    /// Sets or clears a flag, and returns whether it was set before.
+    pub(super) const fn set(&mut self, flag: Self, is_set: bool) -> bool {
+        let had = self.has(flag);
+        self.0 = if is_set { self.0 | flag.0 } else { self.0 & !flag.0 };
+        had
+    }
+}
+
+/// What is known of an entry without unpacking its copy.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct EntryState {
+    /// The entry's live record in a cache file. It is outdated unless the entry is flushed. Only the committer changes it.
+    pub(super) location: Option<Location>,
+    /// The bytes that count against the budget.
+    cost: u32,
+    /// The Unix second in which the entry expires, or [`NEVER`].
+    pub(super) deadline: u32,
+    pub(super) flags: EntryFlags,
+    /// Uses that the eviction policy has not consumed yet.
+    pub(super) credits: u8,
+    /// Distinguishes entries with the same tag.
+    stamp: u8,
+}
+
+impl EntryState {
+    /// The maximum number of passes of the eviction policy that an entry survives without a use.
+    pub(super) const CREDITS_MAX: u8 = 3;
+
+    pub(super) fn add_credits(&mut self, uses: u8) {
+        self.credits = Self::CREDITS_MAX.min(self.credits + uses);
+    }
+
+    fn describe(&mut self, kind: u8, is_live: bool, expires_at: Option<WallMicros>, cost: usize) {
+        // A Redis object without contents expires at 0. Like a tombstone, it is needed until it is settled.
+        let is_deleted = !is_live || expires_at == Some(WallMicros(0));
+        self.flags.set(EntryFlags::COLLECTABLE, is_deleted || kind != Kind::Value.number());
+        self.flags.set(EntryFlags::DELETED, is_deleted);
+        self.flags.set(EntryFlags::DAMAGED, false);
+        self.deadline = if is_deleted { NEVER } else { expires_at.map_or(NEVER, second_of) };
+        self.cost = u32::try_from(cost).unwrap_or(u32::MAX);
+        if is_deleted {
+            self.credits = 0;
+        }
+    }
+}
+
+pub(super) fn second_of(time: WallMicros) -> u32 {
+    u32::try_from(time.millis() / 1000).unwrap_or(NEVER)
+}
+
+/// Refers to an entry for as long as it exists. A ticket that outlives its entry almost always refers to none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Ticket {
+    pub(super) slot: Slot,
+    tag: u16,
+    stamp: u8,
+}
+
+/// The size of some entries.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct CacheUsage {
+    pub(crate) keys: u64,
+    /// Bytes counted against the budget of evictable data.
+    pub(crate) cost: u64,
+    /// The part of `cost` that belongs to dirty entries.
+    pub(crate) dirty_cost: u64,
+    /// The memory of flushed entries.
+    pub(crate) index_bytes: u64,
+    /// The memory of dirty entries.
+    pub(crate) dirty_bytes: u64,
+}
+
+/// Entries sorted by name, for listings. A lookup scans the contiguous array of tags, because each name comparison would follow a pointer.
+///
+/// Positions change whenever an entry is inserted or removed.
+#[derive(Default)]
+pub(super) struct SlotEntries {
+    /// A dirty entry's record, or a flushed entry's [`placeholder`].
+    copies: Vec<CopyHandle>,
+    /// Parallel to `copies`.
+    tags: Vec<u16>,
+    states: Vec<EntryState>,
+    arena: CopyArena,
+    usage: CacheUsage,
+    next_stamp: u8,
+}
+
+impl SlotEntries {
+    pub(super) const fn len(&self) -> usize {
+        self.copies.len()
+    }
+
+    pub(super) const fn usage(&self) -> CacheUsage {
+        self.usage
+    }
+
+    /// Finds an entry, even a damaged one.
+    pub(super) fn position_of(&self, name: BorrowedName<'_>) -> Option<usize> {
+        if self.len() > TAG_SCAN_MAX {
+            return self.copies.binary_search_by(|copy| self.arena.name(*copy).cmp(&name)).ok();
+        }
+        self.find_by_tag(name.tag(), |position| self.name_at(position) == name)
+    }
+
+    /// Finds an entry that is not known to be damaged.
+    pub(super) fn intact(&self, name: BorrowedName<'_>) -> Option<usize> {
+        self.position_of(name).filter(|position| !self.has(*position, EntryFlags::DAMAGED))
+    }
+
+    pub(super) fn redeem(&self, ticket: Ticket) -> Option<usize> {
+        self.find_by_tag(ticket.tag, |position| self.states[position].stamp == ticket.stamp)
+    }
+
+    pub(super) fn ticket(&self, slot: Slot, position: usize) -> Ticket {
+        Ticket { slot, tag: self.tags[position], stamp: self.states[position].stamp }
+    }
+
+    fn find_by_tag(&self, tag: u16, is_it: impl Fn(usize) -> bool) -> Option<usize> {
+        for (group, tags) in self.tags.chunks(TAGS_AT_ONCE).enumerate() {
+            // Compare a whole group without exiting early, so that the loop vectorizes.
+            if tags.iter().fold(false, |has_it, held| has_it | (*held == tag))
+                && let Some((position, _)) = (group * TAGS_AT_ONCE..).zip(tags).find(|(position, held)| **held == tag && is_it(*position))
+            {
+                return Some(position);
+            }
+        }
+        None
+    }
+
+    /// Starts the loads that a lookup would otherwise make one after another.
+    pub(super) fn prefetch_tags(&self) {
+        touch([self.copies.first().copied(), self.copies.last().copied()]);
+        self.arena.prefetch();
+        touch([self.tags.first().copied(), self.tags.get(self.tags.len() / 2).copied(), self.tags.last().copied()]);
+    }
+
+    /// The copy that a lookup would compare first. Its state is loaded too.
+    pub(super) fn likely_copy(&self, name: BorrowedName<'_>) -> Option<(&CopyArena, &CopyHandle)> {
+        let position = self.find_by_tag(name.tag(), |_| true)?;
+        touch([self.states[position].flags]);
+        Some((&self.arena, &self.copies[position]))
+    }
+
+    /// Returns the first position whose name is not less than `name`.
+    pub(super) fn start(&self, name: BorrowedName<'_>) -> usize {
+        self.partition_point(|held| held < name)
+    }
+
+    /// Returns the positions of the entries that have the namespace and kind of `name`.
+    pub(super) fn range_of(&self, name: BorrowedName<'_>) -> Range<usize> {
+        let order = |held: BorrowedName<'_>| (held.ns, held.kind).cmp(&(name.ns, name.kind));
+        // Most slots have nothing else, and a search would miss the processor's cache at each step.
+        if self.len() > 0 && order(self.name_at(0)).is_eq() && order(self.name_at(self.len() - 1)).is_eq() {
+            return 0..self.len();
+        }
+        self.partition_point(|held| order(held).is_lt())..self.partition_point(|held| order(held).is_le())
+    }
+
+    /// Returns the first position whose name `is_before` rejects.
+    pub(super) fn partition_point(&self, is_before: impl Fn(BorrowedName<'_>) -> bool) -> usize {
+        self.copies.partition_point(|copy| is_before(self.arena.name(*copy)))
+    }
+
+    pub(super) fn name_at(&self, position: usize) -> BorrowedName<'_> {
+        self.arena.name(self.copies[position])
+    }
+
+    /// Returns a dirty entry's record. For a flushed entry, only the version, the expiry time and whether it is a tombstone are valid.
+    pub(super) fn copy_at(&self, position: usize) -> Option<Record> {
+        self.arena.record(self.copies[position])?
+    }
+
+    pub(super) fn head_at(&self, position: usize) -> Option<EntryHead> {
+        let copy = self.copy_at(position)?;
+        let mut head = EntryHead::of(&StoredRecord::of(&copy, None));
+        if let State::Live(live) = &copy.state
+            && self.has(position, EntryFlags::FLUSHED)
+        {
+            head.value_bytes = u32::from_le_bytes(*live.value.first_chunk()?);
+        }
+        Some(head)
+    }
+
+    pub(super) fn version_at(&self, position: usize) -> Version {
+        self.arena.version(self.copies[position]).unwrap_or_default()
+    }
+
+    pub(super) fn has(&self, position: usize, flag: EntryFlags) -> bool {
+        self.states[position].flags.has(flag)
+    }
+
+    pub(super) fn states(&self) -> &[EntryState] {
+        &self.states
+    }
+
+    pub(super) fn state_mut(&mut self, position: usize) -> &mut EntryState {
+        &mut self.states[position]
+    }
+
+    /// Stores a dirty record. `held` is the position of the entry with this name, if there is one. Returns `None` if the name is too long.
+    pub(super) fn put_dirty(&mut self, held: Option<usize>, name: BorrowedName<'_>, record: &Record) -> Option<usize> {
+        let position = self.put_copy(held, name, record)?;
+        let state = &mut self.states[position];
+        let is_live = !matches!(record.state, State::Tombstone);
+        state.describe(name.kind, is_live, record.expires_at(), name.key.len() + record.bytes() + STORED_BYTES);
+        state.flags.set(EntryFlags::FLUSHED, false);
+        state.flags.set(EntryFlags::IDLE, false);
+        self.count(position, u64::wrapping_add);
+        Some(position)
+    }
+
+    /// Like [`Self::put_dirty`], for a record that is in a cache file.
+    pub(super) fn put_flushed(&mut self, held: Option<usize>, name: BorrowedName<'_>, head: &EntryHead, at: Location) -> Option<usize> {
+        let position = self.put_copy(held, name, &placeholder(head))?;
+        let state = &mut self.states[position];
+        state.describe(name.kind, head.is_live, head.expires_at, name.key.len() + at.length as usize + HEAD_BYTES);
+        state.flags.set(EntryFlags::FLUSHED, true);
+        state.location = Some(at);
+        self.count(position, u64::wrapping_add);
+        Some(position)
+    }
+
+    /// The caller counts the entry once it has updated its state.
+    fn put_copy(&mut self, held: Option<usize>, name: BorrowedName<'_>, record: &Record) -> Option<usize> {
+        if let Some(position) = held {
+            self.count(position, u64::wrapping_sub);
+            self.arena.replace(&mut self.copies[position], name, record);
+            self.arena.compact(self.copies.iter_mut());
+            return Some(position);
+        }
+        let copy = self.arena.insert(name, Some(record))?;
+        let tag = name.tag();
+        let stamp = self.unused_stamp(tag);
+        let position = self.start(name);
+        reserve_one(&mut self.copies);
+        reserve_one(&mut self.tags);
+        reserve_one(&mut self.states);
+        self.copies.insert(position, copy);
+        self.tags.insert(position, tag);
+        self.states.insert(position, EntryState { stamp, ..EntryState::default() });
+        Some(position)
+    }
+
+    /// Returns a stamp that no entry with this tag has, unless there are 256 of them.
+    fn unused_stamp(&mut self, tag: u16) -> u8 {
+        for _ in 0..=u8::MAX {
+            self.next_stamp = self.next_stamp.wrapping_add(1);
+            if self.find_by_tag(tag, |position| self.states[position].stamp == self.next_stamp).is_none() {
+                break;
+            }
+        }
+        self.next_stamp
+    }
+
+    /// Removes an entry, and returns the location that it had.
+    pub(super) fn remove(&mut self, position: usize) -> Option<Location> {
+        self.count(position, u64::wrapping_sub);
+        self.arena.remove(self.copies.remove(position));
+        self.arena.compact(self.copies.iter_mut());
+        self.tags.remove(position);
+        let state = self.states.remove(position);
+        if self.copies.len() < self.copies.capacity() / 4 {
+            let capacity = self.copies.len() * 2;
+            self.copies.shrink_to(capacity);
+            self.tags.shrink_to(capacity);
+            self.states.shrink_to(capacity);
+        }
+        state.location
+    }
+
+    /// Adds an entry to the usage, or subtracts it.
+    fn count(&mut self, position: usize, apply: impl Fn(u64, u64) -> u64) {
+        let state = &self.states[position];
+        let usage = &mut self.usage;
+        usage.keys = apply(usage.keys, 1);
+        usage.cost = apply(usage.cost, state.cost.into());
+        let memory_bytes = self.arena.get(self.copies[position]).bytes() as u64 + STATE_BYTES;
+        if state.flags.has(EntryFlags::FLUSHED) {
+            usage.index_bytes = apply(usage.index_bytes, memory_bytes);
+        } else {
+            usage.dirty_bytes = apply(usage.dirty_bytes, memory_bytes);
+            usage.dirty_cost = apply(usage.dirty_cost, state.cost.into());
+        }
+    }
+}
+
+/// Encodes a head as a record that the arena can pack. Its value is the length of the real one.
+fn placeholder(head: &EntryHead) -> Record {
+    if !head.is_live {
+        return Record::tombstone(head.version);
+    }
+    let value = Bytes::copy_from_slice(&head.value_bytes.to_le_bytes());
+    Record::live(head.version, Live { value, content_type: None, expires_at: head.expires_at })
+}
+
+#[cfg(test)]
+mod tests {
+    use isochrone_ident::{Hlc, Namespace};
+
+    use super::*;
+
+    /// Uses enough keys that some tags collide, and that both kinds of search are used.
+    #[test]
+    fn each_entry_is_found_by_its_name_and_its_ticket_and_no_other_is() {
+        let ns = Namespace::new("cache").expect("a name");
+        for count in [2_000, 2 * TAG_SCAN_MAX] {
+            let keys: Vec<[u8; 8]> = (0..count + 1_000).map(usize::to_be_bytes).collect();
+            let name = |key: usize| BorrowedName::new(&ns, Kind::Value, &keys[key]);
+            let mut entries = SlotEntries::default();
+            let mut tickets = Vec::new();
+            for key in 0..count {
+                let record = Record::tombstone(Version { hlc: Hlc(key as u64), ..Version::default() });
+                let position = entries.put_dirty(None, name(key), &record).expect("a short name");
+                tickets.push(entries.ticket(Slot::of_hash(0), position));
+            }
+            let mut tags = entries.tags.clone();
+            tags.sort_unstable();
+            assert!(tags.windows(2).any(|two| two[0] == two[1]), "some tags collide");
+            for key in (0..count).step_by(3) {
+                entries.remove(entries.position_of(name(key)).expect("it is there"));
+            }
+            for key in 0..keys.len() {
+                let position = entries.position_of(name(key));
+                let found = position.map(|position| entries.version_at(position).hlc.0);
+                assert_eq!(found, (key < count && key % 3 > 0).then_some(key as u64));
+                assert_eq!(tickets.get(key).and_then(|ticket| entries.redeem(*ticket)), position);
+            }
+        }
+    }
+}

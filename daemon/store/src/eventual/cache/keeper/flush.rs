@@ -1,0 +1,240 @@
+//! Flushes: moving the values of dirty entries to cache files.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use isochrone_ident::Slot;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::Instant;
+
+use super::{CacheKeeper, purge};
+use crate::Driver;
+use crate::codec::StoredRecord;
+use crate::eventual::cache::Cache;
+use crate::eventual::cache::entries::{EntryFlags, SlotEntries, Ticket};
+use crate::eventual::cache::files::Stream;
+use crate::log::checkpoint::StorageFailure;
+
+/// The period of background flushes.
+const PERIOD: Duration = Duration::from_millis(50);
+/// An entry is flushed once it has not been written for this many periods.
+const IDLE_PERIODS: u32 = 20;
+const FLUSHES_PER_PERIOD: usize = 2_000;
+/// With more writes than this in a period, most flushed values would soon be written again. Fewer are flushed until the load falls.
+const BUSY_WRITES: usize = 500;
+const BUSY_FLUSHES_PER_PERIOD: usize = 20;
+/// The approximate maximum number of bytes that one commit flushes.
+const FLUSH_BYTES_MAX: u64 = 8 << 20;
+/// How often flushed values are synced.
+const SYNC_PERIOD: Duration = Duration::from_secs(1);
+
+/// The dirty entries, oldest first.
+pub(super) struct FlushQueue {
+    /// Each with the period in which it was queued.
+    tickets: VecDeque<(Ticket, u32)>,
+    period: u32,
+    next_period_at: Option<Instant>,
+    /// The direct writes in this period.
+    pub(super) recent_writes: usize,
+    is_closing: bool,
+    driver: Driver,
+    sync: Option<JoinHandle<Result<(), StorageFailure>>>,
+    synced_at: Instant,
+}
+
+impl FlushQueue {
+    pub(super) fn new(driver: Driver) -> Self {
+        Self {
+            tickets: VecDeque::new(),
+            period: 0,
+            next_period_at: None,
+            recent_writes: 0,
+            is_closing: false,
+            driver,
+            sync: None,
+            synced_at: Instant::now(),
+        }
+    }
+
+    pub(super) fn push(&mut self, ticket: Ticket) {
+        self.tickets.push_back((ticket, self.period));
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.tickets.is_empty()
+    }
+
+    pub(super) fn purge(&mut self, cache: &Cache, steps: usize) {
+        purge(&mut self.tickets, cache, steps, |(ticket, _)| *ticket);
+    }
+
+    /// Starts the next period if that is due. Returns how many idle entries may be flushed now.
+    fn advance(&mut self, has_work: bool) -> usize {
+        if !has_work {
+            self.next_period_at = None;
+            return 0;
+        }
+        let now = Instant::now();
+        if *self.next_period_at.get_or_insert(now + PERIOD) > now {
+            return 0;
+        }
+        self.next_period_at = Some(now + PERIOD);
+        self.period = self.period.wrapping_add(1);
+        if std::mem::take(&mut self.recent_writes) > BUSY_WRITES { BUSY_FLUSHES_PER_PERIOD } else { FLUSHES_PER_PERIOD }
+    }
+
+    fn pop(&mut self, is_urgent: bool) -> Option<Ticket> {
+        let period = self.period;
+        let is_due = |(_, queued): &mut (Ticket, u32)| is_urgent || period.wrapping_sub(*queued) >= IDLE_PERIODS;
+        self.tickets.pop_front_if(is_due).map(|(ticket, _)| ticket)
+    }
+}
+
+/// Whether an entry is dirty, and its latest write is registered.
+fn may_flush(entries: &SlotEntries, position: usize) -> bool {
+    !entries.has(position, EntryFlags::FLUSHED) && !entries.has(position, EntryFlags::NEW)
+}
+
+impl CacheKeeper {
+    /// When [`CacheKeeper::maintain`] has background flushes or a sync to do.
+    pub(crate) const fn flush_at(&self) -> Option<Instant> {
+        self.flushes.next_period_at
+    }
+
+    /// Flushes idle entries. While memory is low, it examines up to `steps` entries of any age.
+    pub(super) fn flush(&mut self, steps: usize) -> Result<(), StorageFailure> {
+        let cache = Arc::clone(&self.cache);
+        let has_work = !self.flushes.is_empty() || self.files.needs_sync(Stream::Background);
+        let idle_steps = self.flushes.advance(has_work);
+        let written_max = self.files.written_bytes() + FLUSH_BYTES_MAX;
+        let mut tickets = Vec::new();
+        for step in 0..steps.max(idle_steps) {
+            let is_urgent = self.flushes.is_closing || cache.is_memory_low();
+            if !is_urgent && step >= idle_steps || self.files.written_bytes() >= written_max {
+                break;
+            }
+            let Some(ticket) = self.flushes.pop(is_urgent) else { break };
+            let mut entries = cache.lock(ticket.slot);
+            let Some(position) = entries.redeem(ticket) else { continue };
+            let flags = &mut entries.state_mut(position).flags;
+            if !flags.has(EntryFlags::FLUSHED) && (!flags.set(EntryFlags::IDLE, true) || flags.has(EntryFlags::NEW)) {
+                self.flushes.push(ticket);
+                continue;
+            }
+            flags.set(EntryFlags::QUEUED, false);
+            if !flags.has(EntryFlags::COMMITTED) && self.add_to_block(ticket.slot, &entries, position) {
+                tickets.push(ticket);
+            }
+            drop(entries);
+            if self.files.is_block_full() {
+                self.write_block(Stream::Background, &mut tickets)?;
+            }
+        }
+        self.write_block(Stream::Background, &mut tickets)
+    }
+
+    /// Flushes the entries that commits have written since the last WAL frame.
+    pub(super) fn flush_committed(&mut self) -> Result<(), StorageFailure> {
+        let cache = Arc::clone(&self.cache);
+        let mut tickets = Vec::new();
+        for index in 0..self.committed.len() {
+            let ticket = self.committed[index];
+            let mut entries = cache.lock(ticket.slot);
+            let Some(position) = entries.redeem(ticket) else { continue };
+            entries.state_mut(position).flags.set(EntryFlags::COMMITTED, false);
+            if self.add_to_block(ticket.slot, &entries, position) {
+                tickets.push(ticket);
+            }
+            drop(entries);
+            if self.files.is_block_full() {
+                self.write_block(Stream::Committed, &mut tickets)?;
+            }
+        }
+        self.write_block(Stream::Committed, &mut tickets)?;
+        self.committed.clear();
+        self.committed_bytes = 0;
+        Ok(())
+    }
+
+    /// Adds an entry to the block if it may be flushed. Returns whether it did.
+    fn add_to_block(&mut self, slot: Slot, entries: &SlotEntries, position: usize) -> bool {
+        if !may_flush(entries, position) {
+            return false;
+        }
+        let Some(record) = entries.copy_at(position) else { return false };
+        self.files.block.push(slot, entries.name_at(position), &StoredRecord::of(&record, None));
+        true
+    }
+
+    /// Writes the block, which has the entries of `tickets`. Those that have not been written meanwhile become flushed entries.
+    fn write_block(&mut self, stream: Stream, tickets: &mut Vec<Ticket>) -> Result<(), StorageFailure> {
+        let records = self.files.append(stream).inspect_err(|_| self.requeue(tickets))?;
+        self.cache.meters.written_back.increment(records.len() as u64);
+        let mut name_bytes = Vec::new();
+        for (ticket, (head, location)) in tickets.drain(..).zip(records) {
+            self.cache.edit(ticket.slot, |entries| {
+                let Some(position) = entries.redeem(ticket).filter(|position| may_flush(entries, *position)) else { return };
+                let name = entries.name_at(position).copy_into(&mut name_bytes);
+                entries.put_flushed(Some(position), name, &head, location);
+                self.files.set_live(location, true);
+            });
+        }
+        Ok(())
+    }
+
+    fn requeue(&mut self, tickets: &[Ticket]) {
+        for &ticket in tickets {
+            let mut entries = self.cache.lock(ticket.slot);
+            if entries.redeem(ticket).is_some_and(|position| !entries.state_mut(position).flags.set(EntryFlags::QUEUED, true)) {
+                self.flushes.push(ticket);
+            }
+        }
+    }
+
+    /// Starts a sync of the flushed values if one is due. In a simulation it runs inline.
+    pub(super) async fn sync_in_background(&mut self) -> Result<(), StorageFailure> {
+        let is_running = self.flushes.sync.as_ref().is_some_and(|sync| !sync.is_finished());
+        if is_running || !self.files.needs_sync(Stream::Background) || self.flushes.synced_at.elapsed() < SYNC_PERIOD {
+            return Ok(());
+        }
+        self.finish_sync().await?;
+        self.flushes.synced_at = Instant::now();
+        let job = self.files.take_sync_job(Stream::Background);
+        match self.flushes.driver {
+            Driver::Task { .. } => job.run()?,
+            Driver::Thread => self.flushes.sync = Some(spawn_blocking(move || job.run())),
+        }
+        Ok(())
+    }
+
+    async fn finish_sync(&mut self) -> Result<(), StorageFailure> {
+        let Some(sync) = self.flushes.sync.take() else { return Ok(()) };
+        sync.await.map_err(|error| StorageFailure::Fatal(error.to_string()))?
+    }
+
+    /// Makes later maintenance flush every entry.
+    pub(crate) const fn begin_close(&mut self) {
+        self.flushes.is_closing = true;
+    }
+
+    /// Whether background flushes have work left.
+    pub(crate) fn has_dirty_entries(&self) -> bool {
+        !self.flushes.is_empty()
+    }
+
+    /// Syncs what was flushed, and records the entries that are still dirty as losses (C1).
+    pub(crate) async fn finish_close(&mut self) -> Result<(), StorageFailure> {
+        let bytes = self.cache.usage().dirty_bytes;
+        if bytes > 0 {
+            tracing::warn!(bytes, "dropped evictable values that could not be flushed before shutdown");
+        }
+        for slot in Slot::all() {
+            let entries = self.cache.lock(slot);
+            let dirty = (0..entries.len()).filter(|position| !entries.has(*position, EntryFlags::FLUSHED));
+            self.cache.losses.record(slot, dirty.map(|position| entries.version_at(position).hlc).max().unwrap_or_default());
+        }
+        self.finish_sync().await?;
+        self.files.take_sync_job(Stream::Background).run()
+    }
+}

@@ -1,0 +1,151 @@
+//! The committer's half of the cache. It alone removes entries and writes cache files.
+//!
+//! For each commit, call [`CacheKeeper::claim_pending`], then [`CacheKeeper::prepare_frame`] if a WAL frame is written, then
+//! [`CacheKeeper::install`] once the commit has succeeded, and finally [`CacheKeeper::maintain`].
+
+mod compaction;
+mod eviction;
+mod flush;
+mod load;
+mod staged;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use isochrone_ident::{Slot, WallMicros};
+
+use super::Cache;
+use super::block::BlockPosition;
+use super::entries::{EntryFlags, SlotEntries, Ticket};
+use super::files::CacheFiles;
+use super::pending::{ClaimedValue, ClaimedWrite, PendingFacts};
+use crate::eventual::cached_read::{PREFETCH_KEYS, PrefetchList};
+use crate::log::checkpoint::StorageFailure;
+use eviction::EvictionPolicy;
+pub(crate) use eviction::Evictions;
+use flush::FlushQueue;
+pub(crate) use staged::{StagedChange, StagedChanges};
+
+/// The maximum number of pending writes that one commit registers. It bounds a commit's duration.
+const PENDING_PER_COMMIT: usize = 4096;
+/// Each kind of maintenance examines this many tickets per commit, and [`STEPS_PER_WRITE`] more for each write, so that it keeps up.
+const STEPS_MIN: usize = 1024;
+const STEPS_PER_WRITE: usize = 4;
+
+pub(crate) struct CacheKeeper {
+    cache: Arc<Cache>,
+    files: CacheFiles,
+    policy: EvictionPolicy,
+    flushes: FlushQueue,
+    /// Dirty entries that a commit wrote. They are flushed before the next WAL frame.
+    committed: Vec<Ticket>,
+    committed_bytes: usize,
+    /// The next block of the file that is being compacted.
+    compaction: Option<BlockPosition>,
+    /// The value of [`CacheFiles::written_bytes`] after the last step of compaction.
+    compacted_after: u64,
+    /// Whether a WAL frame was written since then.
+    has_new_frame: bool,
+    /// The entries written since the last maintenance.
+    writes: usize,
+}
+
+impl CacheKeeper {
+    /// Removes pending writes from the queue, for the next commit to register.
+    pub(crate) fn claim_pending(&mut self) -> (Vec<ClaimedWrite>, PendingFacts) {
+        let cache = Arc::clone(&self.cache);
+        let (pending, facts) = cache.pending.take(PENDING_PER_COMMIT);
+        let mut claimed = Vec::with_capacity(pending.len());
+        let mut pending = pending.into_iter();
+        while !pending.as_slice().is_empty() {
+            let next: PrefetchList<_> = pending.as_slice().iter().take(PREFETCH_KEYS).map(|next| (next.slot, next.name())).collect();
+            cache.prefetch(&next);
+            drop(next);
+            for pending in pending.by_ref().take(PREFETCH_KEYS) {
+                let mut entries = cache.lock(pending.slot);
+                let position = entries.position_of(pending.name()).filter(|position| entries.has(*position, EntryFlags::NEW));
+                let value = position.map(|position| self.claim(pending.slot, &mut entries, position));
+                claimed.push(ClaimedWrite { pending, value });
+            }
+        }
+        self.flushes.recent_writes += claimed.len();
+        (claimed, facts)
+    }
+
+    fn claim(&mut self, slot: Slot, entries: &mut SlotEntries, position: usize) -> ClaimedValue {
+        self.track(slot, entries, position);
+        let flags = &mut entries.state_mut(position).flags;
+        flags.set(EntryFlags::NEW, false);
+        ClaimedValue { is_unlogged: flags.set(EntryFlags::UNLOGGED, false), version: entries.version_at(position) }
+    }
+
+    /// Requeues the pending writes of a failed commit for the next one.
+    pub(crate) fn requeue_pending(&self, claimed: Vec<ClaimedWrite>, facts: PendingFacts) {
+        for ClaimedWrite { pending, value } in &claimed {
+            let mut entries = self.cache.lock(pending.slot);
+            if let (Some(value), Some(position)) = (value, entries.position_of(pending.name())) {
+                let flags = &mut entries.state_mut(position).flags;
+                flags.set(EntryFlags::NEW, true);
+                flags.set(EntryFlags::UNLOGGED, value.is_unlogged || flags.has(EntryFlags::UNLOGGED));
+            }
+        }
+        self.cache.pending.push_back(claimed.into_iter().map(|claimed| claimed.pending), facts);
+    }
+
+    /// Does the bookkeeping for an entry that was written.
+    fn track(&mut self, slot: Slot, entries: &mut SlotEntries, position: usize) {
+        self.writes += 1;
+        self.policy.record_write(slot, entries, position);
+        if entries.has(position, EntryFlags::FLUSHED) {
+            return;
+        }
+        let ticket = entries.ticket(slot, position);
+        let state = entries.state_mut(position);
+        if let Some(outdated) = state.location.take() {
+            self.files.set_live(outdated, false);
+        }
+        if !state.flags.set(EntryFlags::QUEUED, true) {
+            state.flags.set(EntryFlags::IDLE, true);
+            self.flushes.push(ticket);
+        }
+    }
+
+    /// Evicts, flushes and compacts, each for a bounded time. Evicted keys are added to `evicted`. Returns whether work remains.
+    pub(crate) async fn maintain(&mut self, now: WallMicros, evicted: &mut Evictions) -> Result<bool, StorageFailure> {
+        if !self.cache.is_in_use() {
+            return Ok(false);
+        }
+        let steps = STEPS_MIN + STEPS_PER_WRITE * std::mem::take(&mut self.writes);
+        self.evict(now, steps, evicted);
+        let result = self.flush(steps).and_then(|()| self.compact());
+        self.policy.purge(&self.cache, steps);
+        self.flushes.purge(&self.cache, steps);
+        self.cache.borrow_memory();
+        let is_compacting = result?;
+        self.sync_in_background().await?;
+        Ok(is_compacting || self.is_over_budget() || self.cache.is_memory_low() && self.has_dirty_entries())
+    }
+
+    /// The size of the cache files.
+    pub(crate) fn file_bytes(&self) -> u64 {
+        self.files.bytes()
+    }
+}
+
+/// Drops tickets of removed entries from a queue in which they are the majority. The other tickets keep their cyclic order.
+fn purge<T>(queue: &mut VecDeque<T>, cache: &Cache, steps: usize, ticket_of: impl Fn(&T) -> Ticket) {
+    let count_max = 2 * cache.usage().keys as usize + STEPS_MIN;
+    for _ in 0..steps {
+        if queue.len() <= count_max {
+            break;
+        }
+        let Some(item) = queue.pop_front() else { break };
+        let ticket = ticket_of(&item);
+        if cache.lock(ticket.slot).redeem(ticket).is_some() {
+            queue.push_back(item);
+        }
+    }
+    if queue.len() < queue.capacity() / 4 {
+        queue.shrink_to((2 * queue.len()).max(STEPS_MIN));
+    }
+}

@@ -1,0 +1,156 @@
+//! A commit's changes to the cache. They are staged, because the commit may still fail, and installed once it has succeeded.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use isochrone_ident::{Key, Kind, Namespace, Slot, Version};
+use isochrone_replica::Record;
+
+use super::CacheKeeper;
+use crate::codec::StoredRecord;
+use crate::eventual::cache::block::{EntryHead, Location};
+use crate::eventual::cache::entries::{EntryFlags, SlotEntries};
+use crate::eventual::cache::files::Stream;
+use crate::eventual::cache::with_own_bytes;
+use crate::eventual::layers::RowLayer;
+use crate::eventual::memory::BorrowedName;
+use crate::log::checkpoint::StorageFailure;
+
+pub(crate) struct StagedChange {
+    slot: Slot,
+    ns: Namespace,
+    kind: Kind,
+    key: Key,
+    /// The version of the entry that the commit read. A direct write may replace it before the change is installed.
+    base: Option<Version>,
+    /// `None` removes the entry.
+    pub(crate) record: Option<Record>,
+    /// Set once the record is in a cache file.
+    written: Option<(EntryHead, Location)>,
+}
+
+impl StagedChange {
+    pub(crate) fn new((slot, ns, kind, key): (Slot, Namespace, Kind, Key), base: Option<Version>) -> Self {
+        Self { slot, ns, kind, key, base, record: None, written: None }
+    }
+
+    fn name(&self) -> BorrowedName<'_> {
+        BorrowedName::new(&self.ns, self.kind, self.key.as_bytes())
+    }
+
+    fn bytes(&self) -> usize {
+        self.key.as_bytes().len() + self.record.as_ref().map_or(0, Record::bytes)
+    }
+}
+
+/// By row key.
+pub(crate) type StagedChanges = BTreeMap<Vec<u8>, StagedChange>;
+
+impl CacheKeeper {
+    /// Whether the cache has changes that the next WAL frame must save.
+    pub(crate) fn needs_frame(&self) -> bool {
+        !self.committed.is_empty() || !self.files.live.is_saved()
+    }
+
+    /// The size of the records that [`Self::prepare_frame`] would write.
+    pub(crate) fn unsynced_bytes(&self, staged: &StagedChanges) -> usize {
+        self.committed_bytes + staged.values().map(StagedChange::bytes).sum::<usize>()
+    }
+
+    /// Writes and syncs the records of this commit, and of earlier ones that had no frame. Returns the rows that the frame must include.
+    pub(crate) fn prepare_frame(&mut self, staged: &mut StagedChanges) -> Result<RowLayer, StorageFailure> {
+        self.flush_committed()?;
+        let mut written = Vec::new();
+        let mut planned = Vec::new();
+        for change in staged.values() {
+            let entries = self.cache.lock(change.slot);
+            let outdated = entries.position_of(change.name()).and_then(|position| entries.states()[position].location);
+            drop(entries);
+            planned.extend(outdated.map(|location| (location, false)));
+            if let Some(record) = &change.record {
+                self.files.block.push(change.slot, change.name(), &StoredRecord::of(record, None));
+            }
+            if self.files.is_block_full() {
+                written.extend(self.files.append(Stream::Committed)?);
+            }
+        }
+        written.extend(self.files.append(Stream::Committed)?);
+        self.files.take_sync_job(Stream::Committed).run()?;
+        for (change, (head, location)) in staged.values_mut().filter(|change| change.record.is_some()).zip(written) {
+            change.written = Some((head, location));
+            planned.push((location, true));
+        }
+        Ok(self.files.unsaved_rows(&planned))
+    }
+
+    /// Returns the rows that a checkpoint must include, because it has the other rows of commits that had no frame. On a full disk, the
+    /// records of those commits stay dirty.
+    pub(crate) fn prepare_checkpoint(&mut self) -> Result<RowLayer, String> {
+        let flushed = self.flush_committed();
+        match self.files.take_sync_job(Stream::Committed).run().and(flushed) {
+            Ok(()) | Err(StorageFailure::Full(_)) => Ok(self.files.unsaved_rows(&[])),
+            Err(StorageFailure::Fatal(detail)) => Err(detail),
+        }
+    }
+
+    /// Makes the changes visible. `publish_rows` does that for the tables. A key that moves between the two is always in one of them.
+    pub(crate) fn install(&mut self, staged: &StagedChanges, has_frame: bool, publish_rows: impl FnOnce()) {
+        let cache = Arc::clone(&self.cache);
+        for change in staged.values() {
+            let Some(record) = &change.record else { continue };
+            cache.namespaces.record_entry(&change.ns);
+            cache.edit(change.slot, |entries| self.install_record(entries, change, record));
+        }
+        publish_rows();
+        for change in staged.values() {
+            match change.record {
+                Some(_) => cache.namespaces.reopen(&change.ns),
+                None => cache.edit(change.slot, |entries| self.install_removal(entries, change)),
+            }
+        }
+        if has_frame {
+            self.files.mark_saved();
+            self.has_new_frame = true;
+        }
+    }
+
+    fn install_record(&mut self, entries: &mut SlotEntries, change: &StagedChange, record: &Record) {
+        let name = change.name();
+        let held = entries.position_of(name);
+        let is_overwritten = entries.intact(name).is_some_and(|position| Some(entries.version_at(position)) != change.base);
+        if let Some(outdated) = held.and_then(|position| entries.state_mut(position).location.take()) {
+            self.files.set_live(outdated, false);
+        }
+        if let Some((_, location)) = change.written {
+            self.files.set_live(location, true);
+        }
+        self.cache.memory.invalidate(name);
+        if is_overwritten && let Some(position) = held {
+            if let Some(merged) = self.cache.merge_with_held(change.slot, entries, held, record, None) {
+                entries.put_dirty(held, name, &merged);
+            }
+            // The direct write is pending, and its registration kills this record.
+            entries.state_mut(position).location = change.written.map(|(_, location)| location);
+            return;
+        }
+        let position = match &change.written {
+            Some((head, location)) => entries.put_flushed(held, name, head, *location),
+            None => entries.put_dirty(held, name, &with_own_bytes(record)),
+        };
+        let Some(position) = position else { return };
+        self.track(change.slot, entries, position);
+        if change.written.is_none() && !entries.state_mut(position).flags.set(EntryFlags::COMMITTED, true) {
+            self.committed.push(entries.ticket(change.slot, position));
+            self.committed_bytes += change.bytes();
+        }
+    }
+
+    fn install_removal(&mut self, entries: &mut SlotEntries, change: &StagedChange) {
+        let Some(position) = entries.position_of(change.name()) else { return };
+        if Some(entries.version_at(position)) == change.base || !entries.has(position, EntryFlags::NEW) {
+            self.remove_entry(entries, position);
+        } else if let Some(outdated) = entries.state_mut(position).location.take() {
+            self.files.set_live(outdated, false);
+        }
+    }
+}

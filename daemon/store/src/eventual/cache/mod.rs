@@ -1,0 +1,250 @@
+//! The cache, which holds the keys of evictable namespaces (E11).
+//!
+//! ```text
+//!   write ──> dirty entry: the whole record in memory ──> acknowledged
+//!               │   └─ 1 ms later a commit registers it: appends to the operation log, notifies the observer, kills the older record
+//!               └─ idle for a second, or memory is low ──> flushed entry: the value in a cache file, the rest in memory
+//! ```
+//!
+//! Every key is in memory, so listings, eviction and expiry read no file. Data that may be lost need not wait for the disk or pay for it:
+//! most of it is replaced, evicted or expired before it is flushed.
+//!
+//! This module has what readers and writers use. They insert and replace entries under the lock of their slot. Everything else is done by
+//! the committer's [`CacheKeeper`].
+//!
+//! A crash loses dirty entries as if they had been evicted. The key's older record is dead by then, except for writes within the last
+//! `sync_interval`.
+//!
+//! Readers look in the memory tier first. Whatever changes an entry invalidates the memory tier under the slot's lock. So a reader that
+//! could have seen the new record never gets the previous one.
+
+mod block;
+mod directory;
+mod entries;
+mod files;
+mod keeper;
+mod key_order;
+mod liveness;
+mod namespaces;
+mod pending;
+mod reads;
+
+use std::borrow::Cow;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use bytes::Bytes;
+use isochrone_ident::{SLOTS, Slot, Version, lock};
+use isochrone_replica::{Live, Record, State, supersedes};
+
+use super::losses::SlotLosses;
+use super::memory::{BorrowedName, MemoryTier, PACKED_BYTES_MAX};
+use super::meters::EventualMeters;
+use crate::StoreOptions;
+pub(crate) use block::EntryHead;
+pub use directory::cache_directory;
+pub(crate) use entries::CacheUsage;
+use entries::{EntryFlags, SlotEntries};
+use files::FileHandles;
+pub(crate) use keeper::{CacheKeeper, Evictions, StagedChange, StagedChanges};
+use key_order::ListingCursors;
+use namespaces::CacheNamespaces;
+pub(crate) use namespaces::NamespaceState;
+use pending::PendingQueue;
+pub(crate) use pending::{ClaimedValue, ClaimedWrite, PendingFacts, PendingWrite};
+pub(crate) use reads::{CachedRecord, SweepFilter};
+
+/// The maximum number of pending writes. Above it, writers must commit normally.
+const PENDING_MAX: usize = 1 << 16;
+
+/// The sum of all slots' [`CacheUsage`].
+#[derive(Default)]
+struct UsageTotals([AtomicU64; 5]);
+
+impl UsageTotals {
+    fn get(&self) -> CacheUsage {
+        let [keys, cost, dirty_cost, index_bytes, dirty_bytes] = self.0.each_ref().map(|total| total.load(Ordering::Relaxed));
+        CacheUsage { keys, cost, dirty_cost, index_bytes, dirty_bytes }
+    }
+
+    fn change(&self, before: CacheUsage, after: CacheUsage) {
+        let fields = |usage: CacheUsage| [usage.keys, usage.cost, usage.dirty_cost, usage.index_bytes, usage.dirty_bytes];
+        for ((total, before), after) in self.0.iter().zip(fields(before)).zip(fields(after)) {
+            if before != after {
+                total.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
+            }
+        }
+    }
+}
+
+pub(crate) struct Cache {
+    slots: Box<[Mutex<SlotEntries>]>,
+    usage: UsageTotals,
+    files: FileHandles,
+    cursors: ListingCursors,
+    pub(crate) namespaces: CacheNamespaces,
+    pub(crate) pending: PendingQueue,
+    memory: Arc<MemoryTier>,
+    losses: Arc<SlotLosses>,
+    meters: Arc<EventualMeters>,
+    budget_bytes: u64,
+    memory_bytes_max: u64,
+    write_back_percent: u64,
+    /// Set before the first entry is inserted, so that a store without evictable keys takes no slot locks.
+    is_in_use: AtomicBool,
+    /// Whether the disk accepts writes. If not, they go to the committer, which rejects them.
+    is_open: AtomicBool,
+}
+
+impl Cache {
+    pub(crate) fn new(options: &StoreOptions, memory: Arc<MemoryTier>, losses: Arc<SlotLosses>, meters: Arc<EventualMeters>) -> Self {
+        Self {
+            slots: (0..SLOTS).map(|_| Mutex::default()).collect(),
+            usage: UsageTotals::default(),
+            files: FileHandles::default(),
+            cursors: ListingCursors::new(),
+            namespaces: CacheNamespaces::default(),
+            pending: PendingQueue::default(),
+            memory,
+            losses,
+            meters,
+            budget_bytes: options.evictable_bytes_max,
+            memory_bytes_max: options.tier_bytes_max(),
+            write_back_percent: options.write_back_percent.into(),
+            is_in_use: AtomicBool::new(false),
+            is_open: AtomicBool::new(true),
+        }
+    }
+
+    fn lock(&self, slot: Slot) -> MutexGuard<'_, SlotEntries> {
+        lock(&self.slots[slot.index()])
+    }
+
+    /// Locks a slot, unless the cache has never had an entry.
+    fn lock_if_used(&self, slot: Slot) -> Option<MutexGuard<'_, SlotEntries>> {
+        self.is_in_use().then(|| self.lock(slot))
+    }
+
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.is_in_use.load(Ordering::Acquire)
+    }
+
+    /// Runs `change`, which may insert, replace or remove one of a slot's entries.
+    fn edit<T>(&self, slot: Slot, change: impl FnOnce(&mut SlotEntries) -> T) -> T {
+        if !self.is_in_use() {
+            self.is_in_use.store(true, Ordering::Release);
+        }
+        let mut entries = self.lock(slot);
+        let before = entries.usage();
+        let result = change(&mut entries);
+        if entries.usage().keys != before.keys {
+            self.cursors.invalidate(slot);
+        }
+        self.usage.change(before, entries.usage());
+        result
+    }
+
+    pub(crate) fn usage(&self) -> CacheUsage {
+        self.usage.get()
+    }
+
+    pub(crate) fn slot_usage(&self, slot: Slot) -> CacheUsage {
+        self.lock_if_used(slot).map(|entries| entries.usage()).unwrap_or_default()
+    }
+
+    /// Flushed entries are evicted once they take this much memory.
+    pub(crate) const fn index_bytes_max(&self) -> u64 {
+        self.memory_bytes_max / 4 * 3
+    }
+
+    const fn dirty_bytes_max(&self, usage: &CacheUsage) -> u64 {
+        self.memory_bytes_max.saturating_sub(usage.index_bytes) / 100 * self.write_back_percent
+    }
+
+    /// Whether entries must be flushed to admit new ones.
+    fn is_memory_low(&self) -> bool {
+        let usage = self.usage();
+        usage.dirty_bytes > self.dirty_bytes_max(&usage) / 8 * 7
+    }
+
+    /// Takes the cache's memory from the memory tier's budget.
+    fn borrow_memory(&self) {
+        let usage = self.usage();
+        self.memory.lend(usage.index_bytes + usage.dirty_bytes);
+    }
+
+    /// Sets whether the disk accepts writes.
+    pub(crate) fn set_open(&self, is_open: bool) {
+        self.is_open.store(is_open, Ordering::Relaxed);
+    }
+
+    /// Whether a direct write of this size is accepted.
+    pub(crate) fn has_capacity_for(&self, bytes: u64) -> bool {
+        let usage = self.usage();
+        let dirty_bytes_max = self.dirty_bytes_max(&usage);
+        bytes <= (self.budget_bytes / 2).min(dirty_bytes_max / 8)
+            && usage.dirty_bytes + bytes <= dirty_bytes_max
+            && self.is_open.load(Ordering::Relaxed)
+            && self.pending.len() < PENDING_MAX
+    }
+
+    /// Merges a value into the cached one. It is readable immediately. `includes` is a version that the value is known to include. The
+    /// caller then queues a [`PendingWrite`].
+    pub(crate) fn put(&self, slot: Slot, name: BorrowedName<'_>, record: &Record, includes: Option<Version>, is_unlogged: bool) {
+        let has_grown = self.edit(slot, |entries| {
+            let held = entries.position_of(name);
+            let Some(record) = self.merge_with_held(slot, entries, held, record, includes) else { return false };
+            let before = entries.usage().dirty_bytes;
+            self.memory.invalidate(name);
+            let Some(position) = entries.put_dirty(held, name, &record) else { return false };
+            let state = entries.state_mut(position);
+            state.flags.set(EntryFlags::NEW, true);
+            state.flags.set(EntryFlags::UNLOGGED, is_unlogged || state.flags.has(EntryFlags::UNLOGGED));
+            entries.usage().dirty_bytes > before
+        });
+        if has_grown {
+            self.borrow_memory();
+        }
+    }
+
+    /// Returns what to store for a write of `record`, or `None` if the entry at `held` includes it.
+    fn merge_with_held<'r>(
+        &self,
+        slot: Slot,
+        entries: &mut SlotEntries,
+        held: Option<usize>,
+        record: &'r Record,
+        includes: Option<Version>,
+    ) -> Option<Cow<'r, Record>> {
+        let Some(position) = held.filter(|position| !entries.has(*position, EntryFlags::DAMAGED)) else {
+            return Some(with_own_bytes(record));
+        };
+        let version = entries.version_at(position);
+        if supersedes(version, record.version) {
+            return None;
+        }
+        if includes == Some(version) || supersedes(record.version, version) {
+            return Some(with_own_bytes(record));
+        }
+        // A Redis object may lack older writes (R1).
+        let held = self.read_at(slot, entries, position).and_then(CachedRecord::into_record);
+        Some(held.and_then(|held| held.merge(record.clone()).ok()).map_or_else(|| with_own_bytes(record), Cow::Owned))
+    }
+}
+
+/// Whether the record is a value, and not a tombstone or a counter, set, map or register.
+pub(crate) fn is_cacheable(record: &Record) -> bool {
+    matches!(record.state, State::Live(_)) || record.as_object().is_some()
+}
+
+/// Copies a large value into its own allocation. A client's value is a slice of the connection's read buffer, and would keep all of it
+/// alive.
+fn with_own_bytes(record: &Record) -> Cow<'_, Record> {
+    match &record.state {
+        State::Live(live) if live.value.len() > PACKED_BYTES_MAX => {
+            let live = Live { value: Bytes::copy_from_slice(&live.value), ..live.clone() };
+            Cow::Owned(Record { state: State::Live(live), ..record.clone() })
+        }
+        _ => Cow::Borrowed(record),
+    }
+}

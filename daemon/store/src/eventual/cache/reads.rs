@@ -1,0 +1,211 @@
+//! Lookups and scans of the cache.
+
+use std::io;
+use std::sync::{Arc, PoisonError};
+
+use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros};
+use isochrone_replica::{Causes, Entry, Record, is_object_version};
+
+use super::Cache;
+use super::block::{EntryHead, FlushedValue};
+use super::entries::{EntryFlags, SlotEntries, second_of};
+use crate::eventual::cached_read::{PrefetchList, touch};
+use crate::eventual::memory::{BorrowedName, CacheMiss, CopyArena};
+use crate::{Before, Page};
+
+/// An entry's record. A flushed one is decoded on demand, after the slot's lock is released.
+pub(crate) enum CachedRecord {
+    Dirty(Record),
+    Flushed(FlushedValue),
+}
+
+impl CachedRecord {
+    pub(crate) fn into_record(self) -> Option<Record> {
+        match self {
+            Self::Dirty(record) => Some(record),
+            Self::Flushed(value) => value.stored().and_then(|stored| stored.to_record()).ok(),
+        }
+    }
+
+    pub(crate) fn into_causes(self) -> Option<Arc<Causes>> {
+        match self {
+            Self::Dirty(record) => record.causes,
+            Self::Flushed(value) => value.stored().ok()?.causes,
+        }
+    }
+}
+
+/// Limits a scan to the entries that garbage collection may drop or prune.
+#[derive(Clone, Copy)]
+pub(crate) struct SweepFilter<'a> {
+    pub(crate) now: WallMicros,
+    /// The time up to which all of a namespace's entries are wanted.
+    pub(crate) all_through: &'a dyn Fn(&Namespace) -> Hlc,
+}
+
+impl Cache {
+    /// Reads the record at `position`. If its file does not return it, the entry becomes a loss (C1).
+    pub(super) fn read_at(&self, slot: Slot, entries: &mut SlotEntries, position: usize) -> Option<CachedRecord> {
+        if !entries.has(position, EntryFlags::FLUSHED) {
+            return entries.copy_at(position).map(CachedRecord::Dirty);
+        }
+        let at = entries.states()[position].location?;
+        let version = entries.version_at(position);
+        let file = self.files.read().unwrap_or_else(PoisonError::into_inner).get(&at.file).cloned();
+        let file = file.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound));
+        match file.and_then(|file| FlushedValue::read(&*file, at, entries.name_at(position), version)) {
+            Ok(value) => Some(CachedRecord::Flushed(value)),
+            Err(error) => {
+                tracing::debug!(file = %at.file, offset = at.offset, %error, "cannot read a cache entry; it is a miss");
+                self.meters.cache_damaged.increment(1);
+                self.losses.record(slot, version.hlc);
+                self.memory.invalidate(entries.name_at(position));
+                let state = entries.state_mut(position);
+                state.flags.set(EntryFlags::DAMAGED, true);
+                state.credits = 0;
+                None
+            }
+        }
+    }
+
+    /// Returns a key's record. That does not count as a use.
+    pub(crate) fn peek(&self, slot: Slot, name: BorrowedName<'_>) -> Option<CachedRecord> {
+        let mut entries = self.lock_if_used(slot)?;
+        let position = entries.intact(name)?;
+        self.read_at(slot, &mut entries, position)
+    }
+
+    /// Returns a key's record, and counts a use. A frequently read dirty record is promoted to the hot copies of the memory tier, whose
+    /// lookup returned `missed`.
+    pub(crate) fn get(&self, slot: Slot, name: BorrowedName<'_>, missed: &CacheMiss) -> Option<CachedRecord> {
+        let mut entries = self.lock_if_used(slot)?;
+        entries.prefetch_tags();
+        let position = entries.intact(name)?;
+        let state = entries.state_mut(position);
+        state.add_credits(1);
+        state.flags.set(EntryFlags::READ, true);
+        let found = self.read_at(slot, &mut entries, position)?;
+        if let CachedRecord::Dirty(record) = &found {
+            self.memory.promote(missed, name, record);
+        }
+        Some(found)
+    }
+
+    /// Like [`Self::get`], but only for a dirty record, and without promoting it.
+    pub(crate) fn get_dirty(&self, slot: Slot, name: BorrowedName<'_>) -> Option<Record> {
+        let mut entries = self.lock_if_used(slot)?;
+        entries.prefetch_tags();
+        let position = entries.position_of(name).filter(|position| !entries.has(*position, EntryFlags::FLUSHED))?;
+        entries.state_mut(position).add_credits(1);
+        entries.copy_at(position)
+    }
+
+    pub(crate) fn head(&self, slot: Slot, name: BorrowedName<'_>) -> Option<EntryHead> {
+        let entries = self.lock_if_used(slot)?;
+        entries.head_at(entries.intact(name)?)
+    }
+
+    /// Like [`Self::head`], without the length, for which a dirty collection would have to be encoded.
+    pub(crate) fn before(&self, slot: Slot, name: BorrowedName<'_>) -> Option<Before> {
+        let entries = self.lock_if_used(slot)?;
+        Some(Before::of(&entries.copy_at(entries.intact(name)?)?))
+    }
+
+    /// See [`Store::prefetch`](crate::Store::prefetch).
+    pub(crate) fn prefetch(&self, names: &[(Slot, BorrowedName<'_>)]) {
+        if !self.is_in_use() {
+            return;
+        }
+        touch(names.iter().map(|(slot, _)| self.slots[slot.index()].is_poisoned()));
+        let locked: PrefetchList<_> =
+            names.iter().filter_map(|(slot, name)| Some((self.slots[slot.index()].try_lock().ok()?, *name))).collect();
+        locked.iter().for_each(|(entries, _)| entries.prefetch_tags());
+        let copies: PrefetchList<_> = locked.iter().filter_map(|(entries, name)| entries.likely_copy(*name)).collect();
+        CopyArena::prefetch_copies(&copies);
+    }
+
+    /// Counts a slot's values in `ns` that exist at `now`, in whole milliseconds. Only after a flush does that read any records.
+    pub(crate) fn count_values(&self, slot: Slot, ns: &Namespace, now: WallMicros, flush: Option<Version>) -> u64 {
+        let Some(mut entries) = self.lock_if_used(slot) else { return 0 };
+        let first = BorrowedName::new(ns, Kind::Value, b"");
+        let range = entries.range_of(first);
+        let second = second_of(now);
+        let is_unexpired = |record: Record| record.expires_at().is_none_or(|at| at.millis() >= now.millis());
+        let mut count = 0;
+        for position in range {
+            let state = entries.states()[position];
+            let exists = match flush {
+                _ if state.flags.has(EntryFlags::DELETED) || state.flags.has(EntryFlags::DAMAGED) => false,
+                Some(flush) if entries.version_at(position) < flush => false,
+                // The flush may have removed a part of the object.
+                Some(flush) if is_object_version(entries.version_at(position)) => {
+                    let record = self.read_at(slot, &mut entries, position).and_then(CachedRecord::into_record);
+                    record.is_some_and(|record| is_unexpired(record.after_flush(flush)))
+                }
+                _ if state.deadline == second => entries.copy_at(position).is_some_and(is_unexpired),
+                _ => state.deadline > second,
+            };
+            count += u64::from(exists);
+        }
+        count
+    }
+
+    /// Returns the names of up to `count_max` of a slot's entries.
+    pub(crate) fn names(&self, slot: Slot, count_max: usize) -> Vec<(Namespace, Kind, Key)> {
+        let Some(entries) = self.lock_if_used(slot) else { return Vec::new() };
+        let intact = (0..entries.len()).filter(|position| !entries.has(*position, EntryFlags::DAMAGED));
+        intact.filter_map(|position| entries.name_at(position).parse()).take(count_max).collect()
+    }
+
+    /// Returns a slot's entries after `after` until they reach `bytes_max`. The slot is locked for one entry at a time.
+    pub(crate) fn scan(
+        &self,
+        slot: Slot,
+        after: Option<&(Namespace, Kind, Key)>,
+        bytes_max: usize,
+        filter: Option<SweepFilter<'_>>,
+    ) -> Page {
+        let mut page = Page { entries: Vec::new(), next: after.cloned() };
+        let mut bytes = 0;
+        while let Some(mut entries) = self.lock_if_used(slot) {
+            let after = page.next.as_ref().map(|(ns, kind, key)| BorrowedName::new(ns, *kind, key.as_bytes()));
+            let start = after.map_or(0, |after| entries.partition_point(|name| name <= after));
+            let Some(position) = next_match(&entries, start, filter) else { break };
+            if bytes >= bytes_max.max(1) {
+                return page;
+            }
+            let Some((ns, kind, key)) = entries.name_at(position).parse() else { break };
+            let found = self.read_at(slot, &mut entries, position);
+            drop(entries);
+            page.next = Some((ns.clone(), kind, key.clone()));
+            if let Some(record) = found.and_then(CachedRecord::into_record) {
+                bytes += key.as_bytes().len() + record.bytes();
+                page.entries.push(Entry { ns, kind, key, record });
+            }
+        }
+        Page { next: None, ..page }
+    }
+}
+
+/// Returns the first intact entry from `start` on that the filter accepts.
+fn next_match(entries: &SlotEntries, mut start: usize, filter: Option<SweepFilter<'_>>) -> Option<usize> {
+    let is_intact = |position: &usize| !entries.has(*position, EntryFlags::DAMAGED);
+    let Some(filter) = filter else { return (start..entries.len()).find(is_intact) };
+    let now = second_of(filter.now);
+    while start < entries.len() {
+        let first = entries.name_at(start);
+        let end = entries.range_of(first).end;
+        let through = first.namespace().map_or(Hlc::ZERO, |ns| (filter.all_through)(&ns));
+        let is_wanted = |position: &usize| {
+            let state = &entries.states()[*position];
+            state.deadline <= now
+                || state.flags.has(EntryFlags::COLLECTABLE)
+                || through > Hlc::ZERO && entries.version_at(*position).hlc <= through
+        };
+        if let Some(position) = (start..end).filter(is_wanted).find(is_intact) {
+            return Some(position);
+        }
+        start = end;
+    }
+    None
+}
