@@ -50,6 +50,7 @@ mod hidden_origins;
 mod kind;
 mod layers;
 mod lifecycle_keys;
+mod memory_budgets;
 mod nearest;
 mod nested;
 mod node;

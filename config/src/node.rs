@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use crate::layers::{MergedLayers, merge, read_env, read_flags};
+use crate::memory_budgets::machine_defaults;
 use crate::node_keys::NODE;
 use crate::problem::{Origin, Problem, Problems};
 use crate::rules::RULES;
@@ -45,11 +46,20 @@ impl NodeSettings {
     /// # Errors
     /// [`Problems`]: every error in every layer, each with its location.
     pub fn load(file: Option<&Path>, env: impl Iterator<Item = (String, String)>, flags: &[(String, String)]) -> Result<Loaded, Problems> {
-        match file.map(|path| (path, read_text(path))) {
-            None => load_layers(None, env, flags),
-            Some((path, Ok(text))) => load_layers(Some((path, &text)), env, flags),
-            Some((_, Err(problem))) => Err(Problems::one(problem)),
-        }
+        load_file(Vec::new(), file, env, flags)
+    }
+
+    /// Like [`NodeSettings::load`], but the defaults of the memory budgets suit a process that may use `memory_bytes`.
+    ///
+    /// # Errors
+    /// [`Problems`]: every error in every layer, each with its location.
+    pub fn load_for_machine(
+        file: Option<&Path>,
+        env: impl Iterator<Item = (String, String)>,
+        flags: &[(String, String)],
+        memory_bytes: u64,
+    ) -> Result<Loaded, Problems> {
+        load_file(machine_defaults(memory_bytes), file, env, flags)
     }
 
     /// Like [`NodeSettings::load`], but takes the file's text. `path` is used in errors, and relative paths are resolved against its
@@ -63,16 +73,29 @@ impl NodeSettings {
         env: impl Iterator<Item = (String, String)>,
         flags: &[(String, String)],
     ) -> Result<Loaded, Problems> {
-        load_layers(Some((path, text)), env, flags)
+        load_layers(Vec::new(), Some((path, text)), env, flags)
     }
 }
 
+fn load_file(
+    defaults: Vec<ParsedSource>,
+    file: Option<&Path>,
+    env: impl Iterator<Item = (String, String)>,
+    flags: &[(String, String)],
+) -> Result<Loaded, Problems> {
+    let Some(path) = file else { return load_layers(defaults, None, env, flags) };
+    let text = read_text(path).map_err(Problems::one)?;
+    load_layers(defaults, Some((path, &text)), env, flags)
+}
+
+/// `defaults` override those of the schema.
 fn load_layers(
+    defaults: Vec<ParsedSource>,
     file: Option<(&Path, &str)>,
     env: impl Iterator<Item = (String, String)>,
     flags: &[(String, String)],
 ) -> Result<Loaded, Problems> {
-    let mut sources: Vec<ParsedSource> = Vec::new();
+    let mut sources = defaults;
     sources.extend(file.map(|(path, text)| read_file(&NODE, text, path, SecretFiles::Follow)));
     sources.extend(read_env(&NODE, env));
     sources.extend(read_flags(&NODE, flags));

@@ -68,7 +68,7 @@ pub(crate) const PROXY: &[KeySpec] = &[
         "proxy.memory_bytes",
         bytes(ByteSize::mib(8), ByteSize::gib(1 << 20)),
         "The memory budget for the whole cache: keys, headers, bodies, variants, tags, markers for uncacheable responses, and fills in \
-         flight. Memory is allocated as the cache grows, in addition to store.memory_bytes. The default suits a machine with 1GiB. For \
+         flight. Memory is allocated as the cache grows, in addition to store.memory_bytes. The default follows the machine's memory. For \
          the best hit ratio, make it large enough for the whole site.",
     )
     .default("256MiB"),

@@ -10,6 +10,7 @@ use super::args::{ConfigCommand, OutputFormat};
 use super::failure::{CommandFailure, ExitReason};
 use super::named_files::CertificateCheck;
 use super::output::show;
+use crate::process::memory_limit::memory_limit_bytes;
 
 /// `isochrone config`.
 ///
@@ -25,7 +26,8 @@ pub(crate) fn config(command: &ConfigCommand, format: OutputFormat) -> Result<()
             {
                 return super::sites::show_origins(&ClusterSpec::read(path).map_err(|problems| invalid(&problems))?.0, format);
             }
-            let loaded = NodeSettings::load(config.as_deref(), environment(), settings).map_err(|problems| invalid(&problems))?;
+            let loaded = NodeSettings::load_for_machine(config.as_deref(), environment(), settings, memory_limit_bytes())
+                .map_err(|problems| invalid(&problems))?;
             let effective = loaded.effective();
             show(format, &effective.to_json(), |_| effective.to_string())?;
             Ok(())

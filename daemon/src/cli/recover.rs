@@ -21,6 +21,7 @@ use super::config::{environment, invalid};
 use super::failure::CommandFailure;
 use super::output::{cell, line, show};
 use super::wall_now;
+use crate::process::memory_limit::memory_limit_bytes;
 
 /// The stopped daemon whose council is recovered.
 struct StoppedDaemon {
@@ -32,7 +33,8 @@ struct StoppedDaemon {
 
 impl StoppedDaemon {
     fn of(args: &RecoverArgs) -> Result<Self, CommandFailure> {
-        let loaded = NodeSettings::load(Some(&args.config), environment(), &args.settings).map_err(|problems| invalid(&problems))?;
+        let loaded = NodeSettings::load_for_machine(Some(&args.config), environment(), &args.settings, memory_limit_bytes())
+            .map_err(|problems| invalid(&problems))?;
         let settings = loaded.settings;
         let files = settings.peer.identity().ok_or_else(|| {
             CommandFailure::failed("cannot determine the daemon's identity", "peer.ca, peer.cert and peer.key are not set")

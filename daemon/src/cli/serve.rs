@@ -15,6 +15,7 @@ use super::config::{ensure_exists, environment, invalid};
 use super::failure::{CommandFailure, ExitReason};
 use super::output::tell;
 use crate::node::StartsOver;
+use crate::process::memory_limit::memory_limit_bytes;
 
 /// How long the daemon may drain after its stdin closes, before it exits regardless.
 const DRAIN_MAX: Duration = Duration::from_secs(60);
@@ -34,7 +35,7 @@ pub(crate) fn serve(args: ServeArgs) -> Result<(), CommandFailure> {
     }
     let config = args.config;
     ensure_exists(&config)?;
-    let load = move || NodeSettings::load(Some(&config), environment(), &flags);
+    let load = move || NodeSettings::load_for_machine(Some(&config), environment(), &flags, memory_limit_bytes());
     let loaded = load().map_err(|problems| invalid(&problems))?;
     restrict_store_permissions(&loaded.settings.node.data_dir);
     if args.exit_with_stdin {

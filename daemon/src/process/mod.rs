@@ -10,6 +10,7 @@
 mod first_token;
 mod jwt_tokens;
 mod lifecycle;
+pub(crate) mod memory_limit;
 mod origin_series;
 mod peer_gauges;
 mod recorder;

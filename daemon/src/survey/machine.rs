@@ -11,6 +11,7 @@ use rustix::process::{Resource, getrlimit};
 use socket2::{Domain, Socket, Type};
 
 use super::messages::{DiskSpeed, MachineFacts};
+use crate::process::memory_limit::memory_limit_bytes;
 
 /// File descriptors reserved for uses other than client connections.
 const DESCRIPTORS_RESERVED: usize = 256;
@@ -40,6 +41,8 @@ pub(super) async fn measure(settings: &NodeSettings, disk_lock: &Arc<tokio::sync
         descriptors_wanted: (settings.http.max_connections.max(proxy_connections) + DESCRIPTORS_RESERVED) as u64,
         buffer_bytes: buffer_bytes(Domain::for_address(settings.peer.listen), wanted).ok(),
         buffer_bytes_wanted: wanted as u64,
+        memory_bytes: Some(memory_limit_bytes()),
+        memory_bytes_needed: settings.memory_bytes_needed(),
         is_network_emulated: settings.emulation.enabled,
         ..disk
     }

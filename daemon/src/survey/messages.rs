@@ -166,6 +166,9 @@ pub(crate) struct MachineFacts {
     /// The smaller of a UDP socket's send and receive buffers.
     pub(crate) buffer_bytes: Option<u64>,
     pub(crate) buffer_bytes_wanted: u64,
+    /// The memory of the machine or the control group, and what the daemon needs with full caches.
+    pub(crate) memory_bytes: Option<u64>,
+    pub(crate) memory_bytes_needed: u64,
     pub(crate) free_bytes: Option<u64>,
     /// Whether the data directory is a tmpfs or ramfs.
     pub(crate) is_volatile: bool,

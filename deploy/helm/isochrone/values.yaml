@@ -54,6 +54,7 @@ settings: ""
 # More than twice store.disk_bytes.
 storage: {size: 50Gi, className: ""}
 
+# The memory budgets follow a memory limit. Without one they follow the node's memory, and a daemon can grow to 2.7Gi.
 resources:
   requests: {cpu: 500m, memory: 1536Mi}
 nodeSelector: {}

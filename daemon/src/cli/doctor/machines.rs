@@ -1,4 +1,4 @@
-//! Checks of each daemon's machine: file descriptors, socket buffers, the disk.
+//! Checks of each daemon's machine: file descriptors, socket buffers, memory, the disk.
 
 use super::finding::FindingLevel::{self, Problem, Warning};
 use super::finding::{CheckOutcome, ExaminedCluster};
@@ -40,6 +40,22 @@ pub(super) fn buffers(cluster: &ExaminedCluster) -> CheckOutcome {
                 format!("UDP socket buffers are {} instead of {}, so bursts lose packets", bytes(given), bytes(wanted)),
                 &advice,
             );
+        }
+    }
+    outcome
+}
+
+pub(super) fn memory(cluster: &ExaminedCluster) -> CheckOutcome {
+    let least = cluster.machines().filter_map(|(_, machine)| machine.memory_bytes).min();
+    let mut outcome =
+        CheckOutcome::new("memory", least.map(|limit| format!("the budgets fit; the smallest daemon may use {}", bytes(limit))));
+    for (name, machine) in cluster.machines() {
+        let needed = machine.memory_bytes_needed;
+        if let Some(limit) = machine.memory_bytes.filter(|limit| *limit < needed) {
+            let description = format!("with full caches it needs up to {}, but it may use only {}", bytes(needed), bytes(limit));
+            let advice =
+                "Add memory, or lower store.memory_bytes, proxy.memory_bytes and strong.memory_bytes. Unset, they follow the machine.";
+            outcome.add(Warning, &name, description, advice);
         }
     }
     outcome

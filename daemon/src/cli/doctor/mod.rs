@@ -89,6 +89,7 @@ fn run_checks(examined: &ExaminedCluster, now: WallMicros) -> Vec<CheckOutcome> 
         network::routes(examined),
         machines::descriptors(examined),
         machines::buffers(examined),
+        machines::memory(examined),
         machines::disks(examined),
         backups::backups(examined, now),
     ]

@@ -47,6 +47,7 @@ fn each_fault_is_found_once_and_none_in_a_healthy_cluster() {
         ("/c/machine/descriptors_max", json!(1024), "Warning descriptors c"),
         ("/c/machine/descriptors_open", json!(60_000), "Problem descriptors c"),
         ("/c/machine/buffer_bytes", json!(212_992), "Warning buffers c"),
+        ("/c/machine/memory_bytes", json!(512 << 20), "Warning memory c"),
         ("/c/machine/disk/sync_ms", json!(150), "Problem disks c"),
         ("/c/machine/disk/bytes_per_second", json!(5_000_000), "Warning disks c"),
         ("/c/machine/disk_error", json!("read-only"), "Problem disks c"),

@@ -19,6 +19,7 @@ use crate::cli::client::{ApiRequest, DaemonClient, RetryPatience};
 use crate::cli::config::{ensure_exists, environment, invalid};
 use crate::cli::failure::{CommandFailure, ExitReason};
 use crate::cli::{output, serve, state_dir, wait};
+use crate::process::memory_limit::memory_limit_bytes;
 use crate::sites::{StartupFile, check_origins, host_for_upstream};
 pub(crate) use args::ProxyArgs;
 use directory::{CACHE, DATA, ProxyDirectory};
@@ -60,7 +61,7 @@ pub(crate) fn proxy(args: &ProxyArgs, format: OutputFormat) -> Result<(), Comman
     }
     let flags = directory.saved.flags.clone();
     let settings = settings(&directory, data_dir.is_some());
-    let load = move || NodeSettings::load(None, environment(), &settings);
+    let load = move || NodeSettings::load_for_machine(None, environment(), &settings, memory_limit_bytes());
     let loaded = load().map_err(|problems| invalid(&problems))?;
     if earlier.flags.to != flags.to {
         // Every upstream of `--to` has the same site name, and must not get another one's pages.
