@@ -130,6 +130,11 @@ pub fn diff(old: &ClusterSpec, new: &ClusterSpec) -> Vec<Change> {
             None => changes.push(Change::NamespaceAdded(namespace.clone())),
             Some(before) => namespace_changes(&mut changes, before, namespace),
         }
+        for ((field, from), (_, to)) in cache_fields(old, &namespace.name).into_iter().zip(cache_fields(new, &namespace.name)) {
+            if from != to && old.namespace(&namespace.name).is_some() {
+                changes.push(Change::NamespaceChanged { name: namespace.name.clone(), field, from, to });
+            }
+        }
     }
     let gone = old.namespaces().filter(|namespace| new.namespace(&namespace.name).is_none());
     changes.extend(gone.map(|namespace| Change::NamespaceRemoved(namespace.name.clone())));
@@ -169,6 +174,11 @@ fn fields(spec: &NamespaceSpec) -> [(&'static str, String); 7] {
         ("max_staleness", or_unset(spec.max_staleness.map(|max| max.to_string()))),
         ("set_members", or_unset(spec.set_members.map(|max| max.to_string()))),
     ]
+}
+
+fn cache_fields(spec: &ClusterSpec, name: &Namespace) -> [(&'static str, String); 2] {
+    let settings = spec.cache_settings(name);
+    [("evict", if settings.evicts_only_expiring { "expiring" } else { "all" }.to_owned()), ("disk", (!settings.is_memory_only).to_string())]
 }
 
 fn token_changes(changes: &mut Vec<Change>, old: &ClusterSpec, new: &ClusterSpec) {

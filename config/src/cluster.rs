@@ -97,6 +97,16 @@ pub struct NamespaceSpec {
     pub set_members: Option<u64>,
 }
 
+/// The settings that only an evictable namespace has.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CacheSettings {
+    /// `evict = "expiring"`: keys without a TTL are never evicted.
+    pub evicts_only_expiring: bool,
+    /// `disk = false`: values stay in memory.
+    pub is_memory_only: bool,
+}
+
 /// The maximum number of replicas of a key.
 pub const REPLICAS_MAX: u8 = 7;
 
@@ -160,12 +170,20 @@ struct RawNamespace {
     name: Namespace,
     mode: Mode,
     kind: Option<Retention>,
+    evict: Option<String>,
+    disk: Option<bool>,
     replicas: u8,
     ttl_default: Option<Span>,
     ttl_max: Option<Span>,
     value_bytes: Option<ByteSize>,
     max_staleness: Option<Span>,
     set_members: Option<u64>,
+}
+
+impl RawNamespace {
+    fn retention(&self) -> Retention {
+        self.kind.or(built_in(&self.name).map(|(_, keeping)| keeping)).unwrap_or(Retention::Durable)
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -187,6 +205,8 @@ pub struct ClusterSpec {
     pub cluster: Option<ClusterName>,
     /// All namespaces by name, including the built-in ones.
     namespaces: BTreeMap<Namespace, NamespaceSpec>,
+    /// The namespaces whose tables have one of these settings.
+    cache_settings: BTreeMap<Namespace, CacheSettings>,
     removed_namespaces: Option<BTreeSet<Namespace>>,
     /// Bearer tokens that every daemon accepts.
     pub tokens: Vec<Token>,
@@ -224,6 +244,7 @@ impl Default for ClusterSpec {
         Self {
             cluster: None,
             namespaces: built_in.collect(),
+            cache_settings: BTreeMap::new(),
             removed_namespaces: None,
             tokens: Vec::new(),
             sites: SiteList::default(),
@@ -235,6 +256,12 @@ impl Default for ClusterSpec {
 }
 
 impl ClusterSpec {
+    /// Returns a namespace's settings as a cache. They are the defaults for any namespace that is not evictable.
+    #[must_use]
+    pub fn cache_settings(&self, name: &Namespace) -> CacheSettings {
+        self.cache_settings.get(name).copied().unwrap_or_default()
+    }
+
     /// Parses a cluster file's text as the council stores it. `file_name` is used in errors. An empty text gives
     /// [`ClusterSpec::default`]. No file is opened, so a `sha256_file` or an error page's path is rejected. [`ClusterSpec::read`] inlines
     /// those.
@@ -431,6 +458,11 @@ fn namespace_rules(written: &RawNamespace) -> Vec<(&'static str, String)> {
     if written.mode == Mode::Strong && written.kind == Some(Retention::Evictable) {
         violations.push(("kind", "strong keys are never evicted: remove kind, or use mode \"eventual\"".to_owned()));
     }
+    for (field, is_set) in [("evict", written.evict.is_some()), ("disk", written.disk.is_some())] {
+        if is_set && written.retention() != Retention::Evictable {
+            violations.push((field, "applies only to an evictable namespace: remove it, or set kind = \"evictable\"".to_owned()));
+        }
+    }
     if written.mode == Mode::Strong && written.set_members.is_some() {
         violations.push(("set_members", "a strong namespace holds no sets: remove this setting, or use mode \"eventual\"".to_owned()));
     }
@@ -461,7 +493,12 @@ fn build_spec(written: RawCluster) -> ClusterSpec {
         ..ClusterSpec::default()
     };
     for namespace in written.namespace {
-        let keeping = namespace.kind.or(built_in(&namespace.name).map(|(_, keeping)| keeping)).unwrap_or(Retention::Durable);
+        let keeping = namespace.retention();
+        if namespace.evict.is_some() || namespace.disk.is_some() {
+            let evicts_only_expiring = namespace.evict.as_deref() == Some("expiring");
+            let settings = CacheSettings { evicts_only_expiring, is_memory_only: namespace.disk == Some(false) };
+            spec.cache_settings.insert(namespace.name.clone(), settings);
+        }
         let RawNamespace { name, mode, replicas, ttl_default, ttl_max, value_bytes, max_staleness, set_members, .. } = namespace;
         spec.namespaces.insert(
             name.clone(),

@@ -107,7 +107,21 @@ static NAMESPACE: &[KeySpec] = &[
          evicted. \"evictable\": keys may be evicted when space runs low. Defaults to \"durable\", except in the built-in cache \
          namespace.",
     )
-    .example("durable"),
+    .example("evictable"),
+    KeySpec::new(
+        "evict",
+        Kind::Choice(&["all", "expiring"]),
+        "Which keys of an evictable namespace may be evicted. With \"expiring\", only those with a TTL are, as under Redis' volatile-lru. \
+         Once the others take nine tenths of the cache, writes without a TTL are rejected. Defaults to \"all\".",
+    )
+    .example("expiring"),
+    KeySpec::new(
+        "disk",
+        Kind::Bool,
+        "Whether the values of an evictable namespace are written to disk. With false, they must fit in store.memory_bytes, and a daemon \
+         that restarts has none of them. Defaults to true.",
+    )
+    .example("false"),
     KeySpec::new(
         "replicas",
         Kind::Integer { min: 1, max: 7 },

@@ -99,6 +99,15 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'isochrone_store_cache_pinned_ratio{instance="healthy"}', values: 0.5+0x40}
+      - {series: 'isochrone_store_cache_pinned_ratio{instance="failing"}', values: 0.9+0x40}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneCacheNearlyPinned", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'isochrone_store_refused_full_total{instance="healthy"}', values: 5+0x40}
       - {series: 'isochrone_store_refused_full_total{instance="failing"}', values: 0+1x40}
     promql_expr_test:

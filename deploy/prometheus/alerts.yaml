@@ -69,6 +69,14 @@ groups:
           summary: This clock differs from that of every peer by more than 100 ms.
           description: Fix time synchronisation. Writes are rejected at 500 ms of skew.
 
+      - alert: IsochroneCacheNearlyPinned
+        expr: isochrone_store_cache_pinned_ratio > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Keys without a TTL are filling a cache that may not evict them, and such writes will soon be rejected.
+          description: Delete those keys or give them a TTL, or raise store.evictable_bytes and store.memory_bytes.
+
       - alert: IsochroneStoreFull
         expr: |
           increase(isochrone_store_refused_full_total[5m]) > 0

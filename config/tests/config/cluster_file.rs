@@ -230,3 +230,14 @@ fn durations_are_stored_as_older_releases_read_them() {
     assert_eq!(parse(&written), parse(&respelled));
     assert_eq!(isochrone_config::stored_text(&written).unwrap(), isochrone_config::hide_origins(&respelled));
 }
+
+#[test]
+fn only_an_evictable_namespace_chooses_what_it_evicts_and_whether_it_uses_the_disk() {
+    let settings = "evict = \"expiring\"\ndisk = false\n";
+    let text = format!("[[namespace]]\nname = \"cache\"\nmode = \"eventual\"\n{settings}");
+    let reported: Vec<String> = diff(&parse(""), &parse(&text)).iter().map(ToString::to_string).collect();
+    assert_eq!(reported, ["~ namespace cache: evict all -> expiring", "~ namespace cache: disk true -> false"]);
+    assert_eq!(parse(&text).required_level(&text).map(|(level, _)| level), Some(8));
+    let problems = ClusterSpec::parse(&format!("{PROFILES}{settings}"), "cluster.toml").expect_err("it is durable");
+    assert_eq!(problems.to_string().matches("applies only to an evictable namespace").count(), 2, "{problems}");
+}

@@ -166,6 +166,12 @@ impl isochrone_command::RedisBackend for Node {
         view.namespace(&database.namespace).is_some_and(|spec| spec.keeping == isochrone_config::Retention::Evictable)
     }
 
+    fn evicts_only_expiring(&self, database: &RedisDatabase) -> bool {
+        let local = &self.components.local;
+        local.view.load().spec.cache_settings(&database.namespace).evicts_only_expiring
+            && self.components.membership.formats.has_cache_files()
+    }
+
     fn channels(&self) -> &Channels {
         &self.components.redis.state.channels
     }

@@ -157,6 +157,9 @@ async fn sweep_slot(context: &StoreUpkeep, slot: Slot) -> Result<(), ExchangeErr
     let mut after = None;
     loop {
         let page = context.store.scan_for_sweep(slot, after.as_ref(), context.local.options.page_bytes, &dropped_through)?;
+        if page.entries.is_empty() && page.next.is_none() {
+            return Ok(());
+        }
         // Use one time for both steps, so that watchers are notified of every expiry before its record is dropped.
         let now = context.local.now();
         context.watching.note_expired(slot, &page.entries, now);

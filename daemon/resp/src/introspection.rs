@@ -36,10 +36,11 @@ pub(crate) fn info(client: &Client, arguments: &[&[u8]]) -> Reply {
 
 /// The nearest of Redis' policies. Libraries check it before they store what must not be evicted, such as the keys of a cache tag.
 fn eviction_policy(client: &Client) -> &'static str {
-    if client.database.as_ref().is_some_and(|database| client.service.backend.is_evictable(database)) {
-        "allkeys-lru"
-    } else {
-        "noeviction"
+    let backend = &client.service.backend;
+    match &client.database {
+        Some(database) if backend.evicts_only_expiring(database) => "volatile-lru",
+        Some(database) if backend.is_evictable(database) => "allkeys-lru",
+        _ => "noeviction",
     }
 }
 

@@ -1,12 +1,13 @@
 //! Plumbing for the node. It is unsupported, and may change in any release.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros};
 use isochrone_replica::Record;
 
 use crate::eventual::cache::SweepFilter;
-pub use crate::eventual::cache::cache_directory;
+pub use crate::eventual::cache::{CachePolicy, cache_directory};
 use crate::eventual::job::CommitJob;
 use crate::eventual::losses::LOSSES;
 use crate::eventual::memory::BorrowedName;
@@ -17,7 +18,7 @@ pub trait ReplicaStore {
     /// Like [`Store::get`], but it does not count as a use of the key.
     fn peek(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<Option<Record>, ReadError>;
 
-    /// Like [`Store::scan_slot`], for garbage collection. It may skip an evictable value that has not expired, unless it was written by
+    /// Like [`Store::scan_slot`], for garbage collection. It may skip an evictable value that has not expired, unless it has contents from up to
     /// the time that `all_through` returns for its namespace.
     fn scan_for_sweep(
         &self,
@@ -36,6 +37,9 @@ pub trait ReplicaStore {
     /// Sets whether evictable keys may be stored outside the tables, where releases before cluster format 5 do not find them. The default
     /// is true. Once it is allowed by this call or used by a write, the evictable keys in the tables are migrated.
     fn allow_cache_files(&self, is_allowed: bool);
+
+    /// Sets the policies of evictable namespaces. The next commit applies and stores them.
+    fn set_cache_policies(&self, policies: Vec<(Namespace, CachePolicy)>);
 
     /// Registers `observer` for the keys that are evicted at least `skew_ms` after their deadline, and that no sweep will therefore see.
     fn observe_expiries(&self, skew_ms: u64, observer: Observer);
@@ -90,6 +94,13 @@ impl ReplicaStore for Store {
     fn allow_cache_files(&self, is_allowed: bool) {
         self.shared.may_cache.store(is_allowed, Ordering::Release);
         self.shared.wants_migration.store(is_allowed, Ordering::Release);
+    }
+
+    fn set_cache_policies(&self, policies: Vec<(Namespace, CachePolicy)>) {
+        let policies = policies.into_iter().collect();
+        if **self.shared.cache.policies.load() != policies {
+            self.shared.cache.policies.store(Arc::new(policies));
+        }
     }
 
     fn observe_expiries(&self, skew_ms: u64, observer: Observer) {

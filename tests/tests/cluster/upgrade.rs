@@ -109,3 +109,23 @@ fn the_write_ahead_log_holds_patches_only_after_the_finish() {
     let after = copies("late");
     assert!(before > 2 * after, "the set was logged whole {before} times before the finish, and {after} times after it");
 }
+
+#[test]
+fn evictable_keys_move_to_cache_files_only_after_the_finish_and_survive_a_kill_meanwhile() {
+    let mut daemon = on_first_release(&Authority::new());
+    let cache_files = daemon.dir.path().join("data/data.redb-cache");
+    for number in 0..200 {
+        TokenRequest::new(format!("PUT /v1/kv/cache/entry-{number}"), number).succeed(daemon.http);
+    }
+    TokenRequest::new("PUT /v1/kv/data/syncs-the-others", 1).succeed(daemon.http);
+    assert!(!cache_files.exists());
+    assert!(upgrade(&daemon, "finish").0);
+    let assert_whole =
+        |daemon: &Daemon| (0..200).for_each(|number| assert_eq!(look(daemon.http, &format!("/v1/kv/cache/entry-{number}")), number));
+    restart(&mut daemon);
+    assert_whole(&daemon);
+    until("the keys are in a cache file", || daemon.metric("isochrone_store_cache_file_bytes") > 0.0);
+    restart(&mut daemon);
+    assert_whole(&daemon);
+    assert!(cache_files.exists());
+}

@@ -102,7 +102,7 @@ fn c2_a_script_that_has_read_an_outdated_key_does_not_bring_it_back() {
             pause(15_000).await;
             write("new").await;
             pause(2_500).await;
-            fill(&s, 1, CACHE, 0..40, "").await;
+            displace(&s, 1).await;
             pause(8_000).await;
             s.set_delay([0, 3], Duration::from_millis(100));
             cut(false);
@@ -249,10 +249,20 @@ async fn fill(s: &Scenario, daemon: usize, database: u32, keys: std::ops::Range<
     accepted
 }
 
+/// Evicts everything from the small caches. Each new value is written twice, because one that is never used displaces none that was.
+async fn displace(s: &Scenario, daemon: usize) {
+    for key in 0..80 {
+        for _ in 0..2 {
+            fill(s, daemon, CACHE, key..key + 1, "").await;
+            pause(10).await;
+        }
+    }
+}
+
 /// Evicts everything at daemon 0.
 async fn turn_over(s: &Scenario) {
     pause(2_500).await;
-    fill(s, 0, CACHE, 0..20, "").await;
+    displace(s, 0).await;
     pause(2_500).await;
 }
 
@@ -354,7 +364,7 @@ fn c1_a_daemon_that_is_no_replica_does_not_serve_its_own_write_once_the_replica_
                 }
                 pause(2_500).await;
             }
-            fill(&s, 0, CACHE, 0..40, "").await;
+            displace(&s, 0).await;
             pause(2_500).await;
             let mut count = 0;
             for key in 0..40 {
@@ -380,7 +390,9 @@ fn c2_a_removal_at_a_daemon_that_is_no_replica_takes_effect_although_the_replica
                 let path = format!("/v1/sets/cache/{set}");
                 http(&s, 3, &path, r#"{"add": ["own"]}"#).await;
                 http(&s, 0, &path, r#"{"add": ["gone"]}"#).await;
-                join_all((0..12).map(async |map| http(&s, 0, &format!("/v1/maps/cache/{set}.{map}"), &filling).await)).await;
+                for map in (0..30).flat_map(|map| [map; 2]) {
+                    http(&s, 0, &format!("/v1/maps/cache/{set}.{map}"), &filling).await;
+                }
                 pause(50).await;
                 http(&s, 3, &path, r#"{"remove": ["gone"]}"#).await;
                 pause(1_000).await;
@@ -462,7 +474,7 @@ fn c2_a_removal_at_a_new_replica_takes_effect_although_the_old_one_had_evicted_t
                 send(&s, 1, CACHE, &format!("SADD set{key} old")).await;
             }
             pause(2_500).await;
-            fill(&s, 0, CACHE, 0..40, "").await;
+            displace(&s, 0).await;
             pause(2_500).await;
             let leaving = s.shared.shape.nodes[0].node;
             s.at(0, async move |node, _| node.departure(leaving, DepartureOrder::Begin).await).await.expect("it begins");

@@ -2,6 +2,7 @@
 
 mod abandoned_locks;
 mod accidents;
+mod cache_engine;
 mod contention;
 mod fences;
 mod former_members;

@@ -134,6 +134,11 @@ pub trait RedisBackend: Send + Sync + 'static {
     /// Whether keys of the database can be evicted.
     fn is_evictable(&self, database: &RedisDatabase) -> bool;
 
+    /// Whether only its keys with a TTL can be.
+    fn evicts_only_expiring(&self, _database: &RedisDatabase) -> bool {
+        false
+    }
+
     /// The subscriptions of this daemon's clients.
     fn channels(&self) -> &Channels;
 }

@@ -9,8 +9,9 @@ use futures_util::future::BoxFuture;
 use isochrone_config::{ClusterSpec, Retention};
 use isochrone_council::{Command, JoinError, Observations, ProposeError, Refusal};
 use isochrone_gossip::{Call, Liveness, Mesh, Traffic as Class};
-use isochrone_ident::{Hlc, NodeId, Region, Slot, lock};
+use isochrone_ident::{Hlc, Namespace, NodeId, Region, Slot, lock};
 use isochrone_placement::RoundTrips;
+use isochrone_store::internal::{CachePolicy, ReplicaStore};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -254,6 +255,9 @@ pub(crate) async fn adopt(context: &ClusterMembership, admission: &PeerAdmission
     // Publish the view first. A stream that starts in between then selects records by the new view, whichever pass it is in.
     context.local.view.store(Arc::clone(&new));
     context.eraser.forget_unlisted(&new);
+    if state.is_founded() {
+        context.store.set_cache_policies(cache_policies(&new.spec));
+    }
     if old.served_fingerprint() != new.served_fingerprint() || old.phase_number() != new.phase_number() {
         context.watching.watches.restart(context.local.stamps.last(), Hlc::at(context.local.now()));
     }
@@ -271,6 +275,14 @@ pub(crate) async fn adopt(context: &ClusterMembership, admission: &PeerAdmission
     });
     context.strong_path.strong.adopt(&state);
     context.local.view_changed.send_replace(applied);
+}
+
+fn cache_policies(spec: &ClusterSpec) -> Vec<(Namespace, CachePolicy)> {
+    let policy = |name: &Namespace| {
+        let settings = spec.cache_settings(name);
+        (name.clone(), CachePolicy { evicts_only_expiring: settings.evicts_only_expiring, is_memory_only: settings.is_memory_only })
+    };
+    spec.namespaces().map(|namespace| policy(&namespace.name)).collect()
 }
 
 /// Returns the nodes that need some slot's writes under the new view but did not under the old one. It checks every replica count, because

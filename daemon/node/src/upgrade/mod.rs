@@ -119,6 +119,11 @@ impl FormatGate {
         self.allows_redis.load(Ordering::Acquire)
     }
 
+    /// Whether evictable keys are written to the cache, where their namespace's settings apply.
+    pub(crate) fn has_cache_files(&self) -> bool {
+        self.stage().format >= CACHE_FILES
+    }
+
     /// Merges a stage into this daemon's; it takes effect once it is on disk.
     async fn raise(&self, heard: UpgradeStage) -> Result<(), WriteError> {
         let _raising = self.raising.lock().await;

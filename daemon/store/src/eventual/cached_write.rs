@@ -76,7 +76,7 @@ impl Store {
                 }
             }
         };
-        if !self.write_directly(set.entries.iter().map(|placed| (placed.slot, &placed.ns, &placed.key)), put_all) {
+        if !self.write_directly(|| set.entries.iter().map(|placed| (placed.slot, &placed.ns, &placed.key)), put_all) {
             return Err(set);
         }
         let mut pending = Vec::with_capacity(set.entries.len());
@@ -98,7 +98,7 @@ impl Store {
             return false;
         }
         let put = || cache.put(slot, BorrowedName::new(ns, Kind::Value, key.as_bytes()), record, includes, true);
-        if !self.write_directly([(slot, ns, key)].into_iter(), put) {
+        if !self.write_directly(|| [(slot, ns, key)], put) {
             return false;
         }
         let pending = PendingWrite { slot, ns: ns.clone(), key: key.clone(), ended: CommitListener::none(), issued: Some(issued) };
@@ -106,15 +106,22 @@ impl Store {
         true
     }
 
-    /// Calls `write` if none of the keys is in the tables or can get there meanwhile. Returns whether it did.
-    fn write_directly<'k>(&self, keys: impl Iterator<Item = (Slot, &'k Namespace, &'k Key)> + Clone, write: impl FnOnce()) -> bool {
+    /// Calls `write` if none of the keys is in the tables or can get there meanwhile, and the committer need not check for space.
+    /// Returns whether it did.
+    fn write_directly<'k, Keys>(&self, keys: impl Fn() -> Keys, write: impl FnOnce()) -> bool
+    where
+        Keys: IntoIterator<Item = (Slot, &'k Namespace, &'k Key)>,
+    {
         if !self.shared.may_cache.load(Ordering::Acquire) {
             return false;
         }
         let namespaces = &self.shared.cache.namespaces;
         'check: loop {
             let states = namespaces.read();
-            for (slot, ns, key) in keys.clone() {
+            for (slot, ns, key) in keys() {
+                if self.shared.cache.is_full_for(ns) {
+                    return false;
+                }
                 match states.get(ns).copied().unwrap_or_default() {
                     NamespaceState { is_closed: true, .. } => return false,
                     NamespaceState { has_rows: Some(true), .. } if self.may_have_row(slot, ns, key) => return false,

@@ -329,7 +329,7 @@ impl EventualCommitter {
         self.state.has_rows_to_migrate()
             && may_cache.load(Ordering::Acquire)
             && (wants_migration.load(Ordering::Acquire) || cache.is_in_use())
-            && cache.usage().index_bytes < cache.index_bytes_max() / 2
+            && cache.usage().resident_bytes() < cache.resident_bytes_max() / 2
             && !self.checkpoints.is_in_progress()
             && !self.is_closing
     }
@@ -437,6 +437,9 @@ impl EventualCommitter {
         if persisted == BatchPersistence::Unsynced {
             if has_changed {
                 self.unsynced_since.get_or_insert_with(Instant::now);
+            } else if wal::is_empty(&self.frame) && !self.keeper.needs_frame() {
+                // The entries that were waiting for a frame have been overwritten or removed.
+                self.unsynced_since = None;
             }
         } else {
             self.unsynced_since = None;
@@ -575,6 +578,7 @@ impl EventualCommitter {
         meters.fresh_bytes.set(self.shared.layers().fresh.bytes() as f64);
         meters.cache_file_bytes.set(self.keeper.file_bytes() as f64);
         meters.cache_index_bytes.set(self.shared.cache.usage().index_bytes as f64);
+        meters.cache_pinned_ratio.set(self.shared.cache.pinned_fullness());
         self.shared.update_meters();
     }
 

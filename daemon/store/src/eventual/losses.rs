@@ -36,14 +36,14 @@ impl SlotLosses {
         self.through[slot.index()].fetch_max(at.0, Ordering::AcqRel);
     }
 
-    /// Makes [`Self::restore`] assume a crash.
+    /// Makes the next [`Self::restore`] assume a crash, whether it is in this run or in the next.
     pub(crate) fn record_unknown(&self) {
         self.has_unknown.store(true, Ordering::Release);
     }
 
     /// Loads what [`Self::saved`] returned, or else assumes losses up to `fallback`. Returns whether it was valid.
     pub(crate) fn restore(&self, saved: Option<&[u8]>, fallback: Hlc) -> bool {
-        let saved = saved.filter(|_| !self.has_unknown.load(Ordering::Acquire));
+        let saved = saved.filter(|_| !self.has_unknown.swap(false, Ordering::AcqRel));
         let times: Vec<Hlc> = saved.and_then(|bytes| postcard::from_bytes(bytes).ok()).unwrap_or_default();
         for slot in Slot::all() {
             self.record(slot, times.get(slot.index()).copied().unwrap_or(fallback));
@@ -55,6 +55,7 @@ impl SlotLosses {
     /// The value of [`LOSSES`].
     pub(crate) fn saved(&self) -> Option<Bytes> {
         let times: Vec<Hlc> = Slot::all().map(|slot| self.of(slot)).collect();
-        self.is_restored.load(Ordering::Acquire).then(|| crate::codec::encode(&times).into())
+        let is_complete = self.is_restored.load(Ordering::Acquire) && !self.has_unknown.load(Ordering::Acquire);
+        is_complete.then(|| crate::codec::encode(&times).into())
     }
 }

@@ -19,6 +19,10 @@ pub fn describe() {
     describe_counter!("isochrone_store_written_back_total", "Evictable values flushed from memory to disk");
     describe_gauge!("isochrone_store_cache_file_bytes", Unit::Bytes, "Size of the files that hold evictable values, including dead ones");
     describe_gauge!("isochrone_store_cache_index_bytes", Unit::Bytes, "Memory used by the keys of the evictable values that are on disk");
+    describe_gauge!(
+        "isochrone_store_cache_pinned_ratio",
+        "Fullness with keys that have no TTL and may not be evicted. At 1, such writes fail"
+    );
     describe_counter!("isochrone_store_cache_compacted_bytes_total", Unit::Bytes, "Bytes copied to free cache files");
     describe_counter!("isochrone_store_cache_damaged_total", "Evictable values that became misses because their file was damaged");
     describe_gauge!("isochrone_store_queue_bytes", Unit::Bytes, "Bytes waiting for the committer");
@@ -75,6 +79,7 @@ pub(crate) struct EventualMeters {
     pub(crate) written_back: Counter,
     pub(crate) cache_file_bytes: Gauge,
     pub(crate) cache_index_bytes: Gauge,
+    pub(crate) cache_pinned_ratio: Gauge,
     pub(crate) cache_compacted_bytes: Counter,
     pub(crate) cache_damaged: Counter,
     pub(crate) commit_seconds: Histogram,
@@ -108,6 +113,7 @@ impl EventualMeters {
             written_back: counter!("isochrone_store_written_back_total"),
             cache_file_bytes: gauge!("isochrone_store_cache_file_bytes"),
             cache_index_bytes: gauge!("isochrone_store_cache_index_bytes"),
+            cache_pinned_ratio: gauge!("isochrone_store_cache_pinned_ratio"),
             cache_compacted_bytes: counter!("isochrone_store_cache_compacted_bytes_total"),
             cache_damaged: counter!("isochrone_store_cache_damaged_total"),
             commit_seconds: histogram!("isochrone_store_commit_seconds"),

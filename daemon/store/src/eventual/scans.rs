@@ -98,7 +98,7 @@ impl Store {
             Err(ReadError::Corrupt { .. }) => None,
             found => found?,
         };
-        let Some(EntryHead { version, is_live, expires_at, value_bytes }) = head else { return Ok(None) };
+        let Some(EntryHead { version, is_live, expires_at, value_bytes, .. }) = head else { return Ok(None) };
         Ok(Some(Listed { key: key.clone(), version, bytes: value_bytes.into(), expires_at, live: is_live }))
     }
 

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use isochrone_ident::{Hlc, Kind, Slot, WallMicros};
 use isochrone_replica::{Live, Record};
-use isochrone_store::internal::ReplicaStore;
-use isochrone_store::{Store, StoreOptions, WriteSet};
+use isochrone_store::internal::{CachePolicy, ReplicaStore};
+use isochrone_store::{Placed, Store, StoreOptions, WriteError, WriteSet};
 use tokio::time::sleep;
 
-use crate::support::{World, cache, key, live, ns, placed, read, run_paused, slot_of, version};
+use crate::support::{World, cache, key, live, ns, placed, put_in_memory, read, relaxed, run_paused, slot_of, version};
 
 const SECOND: u64 = 1_000_000;
 
@@ -144,7 +144,7 @@ fn e7_a_sweep_sees_only_the_entries_that_it_may_drop() {
         let slot = Slot::of_hash(1);
         let records =
             [("deleted", Record::tombstone(version(9))), ("early", value(3)), ("expired", expiring(9, 10)), ("fine", expiring(9, 30))];
-        let entries = records.map(|(text, record)| isochrone_store::Placed { slot, ..placed("cache", text, record) });
+        let entries = records.map(|(text, record)| Placed { slot, ..placed("cache", text, record) });
         store.commit(WriteSet::of(entries.into())).await.expect("commits");
         world.wall.store(20 * SECOND, Ordering::Relaxed);
         let swept = |through: u64| {
@@ -162,5 +162,63 @@ fn e7_a_sweep_sees_only_the_entries_that_it_may_drop() {
         assert_eq!(swept(0), ["deleted", "expired"]);
         assert_eq!(swept(3), ["deleted", "early", "expired"]);
         assert_eq!(swept(u64::MAX), ["deleted", "early", "expired", "fine"]);
+    });
+}
+
+#[test]
+fn e11_keys_without_a_deadline_can_be_pinned_until_they_fill_the_cache() {
+    run_paused(async {
+        let world = World::default();
+        let store = open(&world, 16 << 20);
+        cache(&store, "earlier", value(1)).await;
+        store.set_cache_policies(vec![(ns("cache"), CachePolicy { evicts_only_expiring: true, is_memory_only: false })]);
+        cache(&store, "persisted", expiring(1, 100)).await;
+        cache(&store, "persisted", value(2)).await;
+        cache(&store, "given a deadline", value(1)).await;
+        cache(&store, "given a deadline", expiring(2, 100)).await;
+        let mut pinned = 0;
+        while store.commit(relaxed(&format!("pinned-{pinned}"), value(1))).await.is_ok() {
+            for number in 0..10 {
+                cache(&store, &format!("entry-{pinned}-{number}"), expiring(1, 100)).await;
+                assert!(read(&store, "cache", &format!("entry-{pinned}-{number}")).is_some());
+            }
+            pinned += 1;
+        }
+        assert!((200..230).contains(&pinned) && !has(&store, "given a deadline"), "{pinned}");
+        assert!(put_in_memory(&store, "more", value(1)).is_err());
+        assert!(matches!(store.commit(relaxed("more", value(1))).await, Err(WriteError::Full(_))));
+        cache(&store, "with a deadline", expiring(1, 100)).await;
+        cache(&store, "pinned-0", Record::tombstone(version(2))).await;
+        store.close().await;
+
+        let store = world.open_with(StoreOptions { evictable_bytes_max: 64 << 10, ..world.options() });
+        store.sync().await.expect("syncs");
+        assert!(has(&store, "earlier") && has(&store, "persisted") && (1..pinned).all(|number| has(&store, &format!("pinned-{number}"))));
+        store.set_cache_policies(Vec::new());
+        store.sync().await.expect("syncs");
+        assert!(store.stats().evictable_bytes <= 64 << 10);
+    });
+}
+
+#[test]
+fn e11_a_memory_only_namespace_writes_no_value_and_pushes_out_no_other() {
+    run_paused(async {
+        let world = World::default();
+        let store = world.open_with(StoreOptions { memory_bytes_max: 1 << 20, ..world.options() });
+        let in_other = |number: u32| Placed { ns: ns("other"), ..placed("cache", &format!("k{number}"), value(1)) };
+        store.commit(WriteSet::of((0..100).map(in_other).collect())).await.expect("commits");
+        store.set_cache_policies(vec![(ns("cache"), CachePolicy { evicts_only_expiring: false, is_memory_only: true })]);
+        let secret = || live(1, "not for the disk ".repeat(60));
+        for number in 0..1_000 {
+            cache(&store, &format!("k{number}"), secret()).await;
+            assert!(store.stats().memory_bytes <= store.memory_bytes_max());
+        }
+        store.commit(WriteSet::of(vec![placed("cache", "committed", secret())])).await.expect("commits");
+        sleep(Duration::from_secs(10)).await;
+        assert!(store.stats().evicted > 500 && has(&store, "k999") && has(&store, "committed"));
+        store.close().await;
+        assert_eq!(world.disk.corrupt(b"not for the disk"), 0);
+        let store = world.open();
+        assert!(!has(&store, "k999") && (0..100).all(|number| read(&store, "other", &format!("k{number}")).is_some()));
     });
 }

@@ -133,6 +133,34 @@ fn c1_a_damaged_value_is_a_miss_and_a_loss_and_can_be_written_again() {
     });
 }
 
+/// An invalidation that arrives meanwhile finds nothing to drop.
+#[test]
+fn c2_a_value_that_could_not_be_read_does_not_return_when_the_disk_recovers() {
+    run_paused(async {
+        let world = World::default();
+        let store = world.open();
+        store.commit(durably("k", live(1, "flips: a and back"))).await.expect("commits");
+        assert_eq!(world.disk.corrupt(b"s: a an"), 1);
+        assert_eq!(read(&store, "cache", "k"), None);
+        store.close().await;
+        assert_eq!(world.disk.corrupt(b"s: q an"), 1);
+        assert_eq!(read(&world.open(), "cache", "k"), None);
+    });
+}
+
+#[test]
+fn a_committed_write_that_is_dropped_before_its_sync_leaves_the_store_idle() {
+    run_paused(async {
+        let world = World::default();
+        let store = world.open();
+        store.commit(WriteSet { log: false, ..relaxed("k", live(1, "v")) }).await.expect("commits");
+        assert_eq!(store.forget(vec![(slot_of(b"k"), ns("cache"), Kind::Value, key("k"), version(1))]).await, Ok(1));
+        // Virtual time passes only while the committer waits.
+        sleep(Duration::from_secs(60)).await;
+        assert_eq!(world.disk.cache_file_bytes(), 0);
+    });
+}
+
 #[test]
 fn c1_a_damaged_head_makes_a_clean_shutdown_count_as_a_crash() {
     for is_damaged in [false, true] {

@@ -4,7 +4,7 @@
 //!   block:   header | value, value, .. | head, head, ..
 //!   header:  length of the values (4) | length of the heads (4) | checksum of the heads (8)       little endian
 //!   value:   checksum (8) | postcard: causes, state
-//!   head:    postcard: slot, name, version, expiry time, lengths
+//!   head:    postcard: slot, name, version, expiry time, oldest write, lengths
 //! ```
 //!
 //! The heads are enough to rebuild the index, so a start reads no values. Their checksum is seeded with the store's salt and the block's
@@ -15,7 +15,8 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use isochrone_ident::{Hlc, Incarnation, NodeId, Slot, Version, WallMicros};
-use isochrone_replica::Causes;
+use isochrone_replica::internal::oldest_write;
+use isochrone_replica::{Causes, Record};
 use redb::StorageBackend;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -46,12 +47,14 @@ pub(crate) struct EntryHead {
     pub(crate) is_live: bool,
     pub(crate) expires_at: Option<WallMicros>,
     pub(crate) value_bytes: u32,
+    /// For a Redis object in a cache file, the time of its oldest contents. An earlier flush does not affect it.
+    pub(super) oldest: Option<Hlc>,
 }
 
 impl EntryHead {
     pub(crate) fn of(stored: &StoredRecord<'_>) -> Self {
         let value_bytes = u32::try_from(stored.value_bytes()).unwrap_or(u32::MAX);
-        Self { version: stored.version, is_live: stored.is_live(), expires_at: stored.expires_at(), value_bytes }
+        Self { version: stored.version, is_live: stored.is_live(), expires_at: stored.expires_at(), value_bytes, oldest: None }
     }
 }
 
@@ -68,6 +71,7 @@ struct StoredHead<'a> {
     is_live: bool,
     expires_at: Option<WallMicros>,
     value_bytes: u32,
+    oldest: Option<Hlc>,
     length: u32,
 }
 
@@ -125,13 +129,15 @@ impl BlockBuilder {
         self.bytes.len() + self.heads.len()
     }
 
-    pub(super) fn push(&mut self, slot: Slot, name: BorrowedName<'_>, stored: &StoredRecord<'_>) {
+    pub(super) fn push(&mut self, slot: Slot, name: BorrowedName<'_>, record: &Record) {
+        let stored = StoredRecord::of(record, None);
+        let oldest = record.as_object().and_then(|_| oldest_write(record));
         let start = self.bytes.len().max(HEADER_BYTES);
         self.bytes.resize(start + CHECKSUM_BYTES, 0);
         encode_into(&(&stored.causes, &stored.state), &mut self.bytes);
         let (checksum, body) = self.bytes[start..].split_at_mut(CHECKSUM_BYTES);
         checksum.copy_from_slice(&value_checksum(name, stored.version.hlc, body));
-        self.push_head(slot, name, EntryHead::of(stored), self.bytes.len() - start);
+        self.push_head(slot, name, EntryHead { oldest, ..EntryHead::of(&stored) }, self.bytes.len() - start);
     }
 
     /// Adds a value that was read from another block. It keeps its checksum, so damage stays detectable.
@@ -142,7 +148,7 @@ impl BlockBuilder {
     }
 
     fn push_head(&mut self, slot: Slot, name: BorrowedName<'_>, head: EntryHead, length: usize) {
-        let EntryHead { version, is_live, expires_at, value_bytes } = head;
+        let EntryHead { version, is_live, expires_at, value_bytes, oldest } = head;
         let writer = (version.node, version.incarnation);
         let last_writer = self.records.last().map(|(last, _)| (last.version.node, last.version.incarnation));
         let writer = (last_writer != Some(writer)).then_some(writer);
@@ -151,8 +157,19 @@ impl BlockBuilder {
             name.ns.clone_into(&mut self.last_ns);
         }
         let length = u32::try_from(length).unwrap_or(u32::MAX);
-        let stored =
-            StoredHead { slot, ns, kind: name.kind, key: name.key, writer, hlc: version.hlc, is_live, expires_at, value_bytes, length };
+        let stored = StoredHead {
+            slot,
+            ns,
+            kind: name.kind,
+            key: name.key,
+            writer,
+            hlc: version.hlc,
+            is_live,
+            expires_at,
+            value_bytes,
+            oldest,
+            length,
+        };
         encode_into(&stored, &mut self.heads);
         self.records.push((head, length));
     }
@@ -227,11 +244,11 @@ fn parse_heads(mut bytes: &[u8], at: BlockPosition) -> Option<Vec<BlockRecord<'_
     let mut ns = None;
     let mut writer = None;
     for (stored, location) in heads.iter().zip(at.locate(heads.iter().map(|head| head.length))) {
-        let StoredHead { slot, kind, key, hlc, is_live, expires_at, value_bytes, .. } = *stored;
+        let StoredHead { slot, kind, key, hlc, is_live, expires_at, value_bytes, oldest, .. } = *stored;
         ns = stored.ns.or(ns);
         writer = stored.writer.or(writer);
         let (node, incarnation) = writer?;
-        let head = EntryHead { version: Version { hlc, node, incarnation }, is_live, expires_at, value_bytes };
+        let head = EntryHead { version: Version { hlc, node, incarnation }, is_live, expires_at, value_bytes, oldest };
         records.push(BlockRecord { slot, name: BorrowedName { ns: ns?, kind, key }, head, location });
     }
     Some(records)
@@ -263,7 +280,7 @@ impl FlushedValue {
 #[cfg(test)]
 mod tests {
     use isochrone_ident::{Kind, Namespace};
-    use isochrone_replica::{Live, Record};
+    use isochrone_replica::Live;
     use proptest::prelude::*;
     use redb::backends::InMemoryBackend;
 
@@ -282,7 +299,7 @@ mod tests {
         let ns = Namespace::new("c").expect("a name");
         let mut block = BlockBuilder::default();
         for (key, record) in [b"a", b"b"].into_iter().zip(&records()) {
-            block.push(Slot::of_hash(9), BorrowedName::new(&ns, Kind::Value, key), &StoredRecord::of(record, None));
+            block.push(Slot::of_hash(9), BorrowedName::new(&ns, Kind::Value, key), record);
         }
         block.finish(SALT, START).0.to_vec()
     }
@@ -301,9 +318,9 @@ mod tests {
     #[test]
     fn the_bytes_of_a_block_never_change() {
         let hex: String = block().iter().map(|byte| format!("{byte:02x}")).collect();
-        let header = "1b0000001d0000002c5e641a0c0db037";
+        let header = "1b0000001f000000042b19a6ddf9caa7";
         let values = "5cec3c9027fd01b100000105010174017619b4a44f89e649c70001";
-        let heads = "090101630001610103048202010105011109000001620082020000000a";
+        let heads = "0901016300016101030482020101050100110900000162008202000000000a";
         assert_eq!(hex, [header, values, heads].concat());
         assert_eq!(read(&block(), SALT), records());
     }

@@ -3,10 +3,13 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use isochrone_ident::{Kind, Slot, Version, WallMicros};
-use isochrone_replica::{Live, Record, State};
+use isochrone_ident::{Hlc, Kind, Slot, Version, WallMicros};
+use isochrone_replica::internal::oldest_write;
+use isochrone_replica::{Live, Record, State, is_object_version};
 
 use super::block::{EntryHead, Location};
+use super::policies::CachePolicy;
+use super::usage::CacheUsage;
 use crate::codec::StoredRecord;
 use crate::eventual::cached_read::touch;
 use crate::eventual::memory::{BorrowedName, CopyArena, CopyHandle, reserve_one};
@@ -18,8 +21,8 @@ const TAG_SCAN_MAX: usize = 4096;
 /// An entry's memory beyond what its copy counts: the rest of its state, its tickets and its ghost.
 const STATE_BYTES: u64 = 24;
 /// What a cache file holds for an entry beyond its key and the record's payload, and the part of that which is in the head.
-const STORED_BYTES: usize = 48;
-const HEAD_BYTES: usize = 32;
+const STORED_BYTES: usize = 64;
+const HEAD_BYTES: usize = 48;
 /// The deadline of an entry that does not expire.
 pub(super) const NEVER: u32 = u32::MAX;
 
@@ -50,6 +53,10 @@ impl EntryFlags {
     pub(super) const DELETED: Self = Self(1 << 9);
     /// A commit wrote the dirty record, so it is flushed and synced before the next WAL frame.
     pub(super) const COMMITTED: Self = Self(1 << 10);
+    /// The record is never flushed.
+    pub(super) const MEMORY_ONLY: Self = Self(1 << 11);
+    /// The entry is never evicted.
+    pub(super) const PINNED: Self = Self(1 << 12);
 
     pub(super) const fn has(self, flag: Self) -> bool {
         self.0 & flag.0 != 0
@@ -111,20 +118,6 @@ pub(super) struct Ticket {
     pub(super) slot: Slot,
     tag: u16,
     stamp: u8,
-}
-
-/// The size of some entries.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct CacheUsage {
-    pub(crate) keys: u64,
-    /// Bytes counted against the budget of evictable data.
-    pub(crate) cost: u64,
-    /// The part of `cost` that belongs to dirty entries.
-    pub(crate) dirty_cost: u64,
-    /// The memory of flushed entries.
-    pub(crate) index_bytes: u64,
-    /// The memory of dirty entries.
-    pub(crate) dirty_bytes: u64,
 }
 
 /// Entries sorted by name, for listings. A lookup scans the contiguous array of tags, because each name comparison would follow a pointer.
@@ -242,6 +235,19 @@ impl SlotEntries {
         self.arena.version(self.copies[position]).unwrap_or_default()
     }
 
+    /// The time of the oldest write that an entry's contents come from.
+    pub(super) fn oldest_at(&self, position: usize) -> Hlc {
+        let version = self.version_at(position);
+        if !is_object_version(version) {
+            return version.hlc;
+        }
+        let oldest = self.copy_at(position).and_then(|copy| match &copy.state {
+            State::Live(live) if self.has(position, EntryFlags::FLUSHED) => Some(Hlc(u64::from_le_bytes(*live.value.last_chunk()?))),
+            _ => oldest_write(&copy),
+        });
+        oldest.unwrap_or(version.hlc)
+    }
+
     pub(super) fn has(&self, position: usize, flag: EntryFlags) -> bool {
         self.states[position].flags.has(flag)
     }
@@ -309,6 +315,18 @@ impl SlotEntries {
         self.next_stamp
     }
 
+    /// Sets the flags that follow from the policy of the entry's namespace.
+    pub(super) fn apply_policy(&mut self, position: usize, policy: CachePolicy) {
+        let EntryState { mut flags, deadline, .. } = self.states[position];
+        flags.set(EntryFlags::MEMORY_ONLY, policy.is_memory_only);
+        flags.set(EntryFlags::PINNED, policy.evicts_only_expiring && deadline == NEVER && !flags.has(EntryFlags::DELETED));
+        if flags != self.states[position].flags {
+            self.count(position, u64::wrapping_sub);
+            self.states[position].flags = flags;
+            self.count(position, u64::wrapping_add);
+        }
+    }
+
     /// Removes an entry, and returns the location that it had.
     pub(super) fn remove(&mut self, position: usize) -> Option<Location> {
         self.count(position, u64::wrapping_sub);
@@ -332,27 +350,38 @@ impl SlotEntries {
         usage.keys = apply(usage.keys, 1);
         usage.cost = apply(usage.cost, state.cost.into());
         let memory_bytes = self.arena.get(self.copies[position]).bytes() as u64 + STATE_BYTES;
-        if state.flags.has(EntryFlags::FLUSHED) {
-            usage.index_bytes = apply(usage.index_bytes, memory_bytes);
-        } else {
-            usage.dirty_bytes = apply(usage.dirty_bytes, memory_bytes);
-            usage.dirty_cost = apply(usage.dirty_cost, state.cost.into());
+        let is_flushed = state.flags.has(EntryFlags::FLUSHED);
+        let is_memory_only = state.flags.has(EntryFlags::MEMORY_ONLY);
+        let memory = match (is_flushed, is_memory_only) {
+            (true, _) => &mut usage.index_bytes,
+            (false, true) => &mut usage.memory_only_bytes,
+            (false, false) => &mut usage.dirty_bytes,
+        };
+        *memory = apply(*memory, memory_bytes);
+        if !is_flushed {
+            usage.unwritten_cost = apply(usage.unwritten_cost, state.cost.into());
+        }
+        if state.flags.has(EntryFlags::PINNED) {
+            usage.pinned_cost = apply(usage.pinned_cost, state.cost.into());
+            usage.pinned_bytes = apply(usage.pinned_bytes, if is_flushed || is_memory_only { memory_bytes } else { 0 });
         }
     }
 }
 
-/// Encodes a head as a record that the arena can pack. Its value is the length of the real one.
+/// Encodes a head as a record that the arena can pack. Its value is the length of the real one, and then an object's oldest write.
 fn placeholder(head: &EntryHead) -> Record {
     if !head.is_live {
         return Record::tombstone(head.version);
     }
-    let value = Bytes::copy_from_slice(&head.value_bytes.to_le_bytes());
+    let length = head.value_bytes.to_le_bytes();
+    let value =
+        head.oldest.map_or_else(|| Bytes::copy_from_slice(&length), |oldest| [&length[..], &oldest.0.to_le_bytes()].concat().into());
     Record::live(head.version, Live { value, content_type: None, expires_at: head.expires_at })
 }
 
 #[cfg(test)]
 mod tests {
-    use isochrone_ident::{Hlc, Namespace};
+    use isochrone_ident::Namespace;
 
     use super::*;
 

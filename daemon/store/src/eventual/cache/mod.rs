@@ -27,14 +27,17 @@ mod key_order;
 mod liveness;
 mod namespaces;
 mod pending;
+mod policies;
 mod reads;
+mod usage;
 
 use std::borrow::Cow;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use arc_swap::ArcSwap;
 use bytes::Bytes;
-use isochrone_ident::{SLOTS, Slot, Version, lock};
+use isochrone_ident::{Namespace, SLOTS, Slot, Version, lock};
 use isochrone_replica::{Live, Record, State, supersedes};
 
 use super::losses::SlotLosses;
@@ -43,8 +46,7 @@ use super::meters::EventualMeters;
 use crate::StoreOptions;
 pub(crate) use block::EntryHead;
 pub use directory::cache_directory;
-pub(crate) use entries::CacheUsage;
-use entries::{EntryFlags, SlotEntries};
+use entries::{EntryFlags, SlotEntries, Ticket};
 use files::FileHandles;
 pub(crate) use keeper::{CacheKeeper, Evictions, StagedChange, StagedChanges};
 use key_order::ListingCursors;
@@ -52,38 +54,25 @@ use namespaces::CacheNamespaces;
 pub(crate) use namespaces::NamespaceState;
 use pending::PendingQueue;
 pub(crate) use pending::{ClaimedValue, ClaimedWrite, PendingFacts, PendingWrite};
+use policies::CachePolicies;
+pub use policies::CachePolicy;
 pub(crate) use reads::{CachedRecord, SweepFilter};
+use usage::{CacheUsage, UsageTotals};
 
 /// The maximum number of pending writes. Above it, writers must commit normally.
 const PENDING_MAX: usize = 1 << 16;
-
-/// The sum of all slots' [`CacheUsage`].
-#[derive(Default)]
-struct UsageTotals([AtomicU64; 5]);
-
-impl UsageTotals {
-    fn get(&self) -> CacheUsage {
-        let [keys, cost, dirty_cost, index_bytes, dirty_bytes] = self.0.each_ref().map(|total| total.load(Ordering::Relaxed));
-        CacheUsage { keys, cost, dirty_cost, index_bytes, dirty_bytes }
-    }
-
-    fn change(&self, before: CacheUsage, after: CacheUsage) {
-        let fields = |usage: CacheUsage| [usage.keys, usage.cost, usage.dirty_cost, usage.index_bytes, usage.dirty_bytes];
-        for ((total, before), after) in self.0.iter().zip(fields(before)).zip(fields(after)) {
-            if before != after {
-                total.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
-            }
-        }
-    }
-}
 
 pub(crate) struct Cache {
     slots: Box<[Mutex<SlotEntries>]>,
     usage: UsageTotals,
     files: FileHandles,
     cursors: ListingCursors,
+    /// The entries that readers have found to be damaged. The next commit removes them, because their file may be readable again later.
+    damaged: Mutex<Vec<Ticket>>,
     pub(crate) namespaces: CacheNamespaces,
     pub(crate) pending: PendingQueue,
+    /// The next commit applies a change to the existing entries.
+    pub(crate) policies: ArcSwap<CachePolicies>,
     memory: Arc<MemoryTier>,
     losses: Arc<SlotLosses>,
     meters: Arc<EventualMeters>,
@@ -103,8 +92,10 @@ impl Cache {
             usage: UsageTotals::default(),
             files: FileHandles::default(),
             cursors: ListingCursors::new(),
+            damaged: Mutex::default(),
             namespaces: CacheNamespaces::default(),
             pending: PendingQueue::default(),
+            policies: ArcSwap::default(),
             memory,
             losses,
             meters,
@@ -152,13 +143,13 @@ impl Cache {
         self.lock_if_used(slot).map(|entries| entries.usage()).unwrap_or_default()
     }
 
-    /// Flushed entries are evicted once they take this much memory.
-    pub(crate) const fn index_bytes_max(&self) -> u64 {
+    /// Entries are evicted once [`CacheUsage::resident_bytes`] exceeds this.
+    pub(crate) const fn resident_bytes_max(&self) -> u64 {
         self.memory_bytes_max / 4 * 3
     }
 
     const fn dirty_bytes_max(&self, usage: &CacheUsage) -> u64 {
-        self.memory_bytes_max.saturating_sub(usage.index_bytes) / 100 * self.write_back_percent
+        self.memory_bytes_max.saturating_sub(usage.resident_bytes()) / 100 * self.write_back_percent
     }
 
     /// Whether entries must be flushed to admit new ones.
@@ -169,13 +160,26 @@ impl Cache {
 
     /// Takes the cache's memory from the memory tier's budget.
     fn borrow_memory(&self) {
-        let usage = self.usage();
-        self.memory.lend(usage.index_bytes + usage.dirty_bytes);
+        self.memory.lend(self.usage().memory_bytes());
     }
 
     /// Sets whether the disk accepts writes.
     pub(crate) fn set_open(&self, is_open: bool) {
         self.is_open.store(is_open, Ordering::Relaxed);
+    }
+
+    /// The share that pinned entries take of what they may. The last tenth of the budgets is left to the other entries.
+    pub(crate) fn pinned_fullness(&self) -> f64 {
+        let usage = self.usage();
+        let share = |used: u64, max: u64| used as f64 / (max / 10 * 9).max(1) as f64;
+        share(usage.pinned_cost, self.budget_bytes).max(share(usage.pinned_bytes, self.resident_bytes_max()))
+    }
+
+    /// Whether a write to the namespace must be rejected if it pins a key.
+    pub(crate) fn is_full_for(&self, ns: &Namespace) -> bool {
+        self.usage().pinned_cost > 0
+            && self.pinned_fullness() >= 1.0
+            && self.policies.load().of(ns.as_str().as_bytes()).evicts_only_expiring
     }
 
     /// Whether a direct write of this size is accepted.
@@ -194,13 +198,13 @@ impl Cache {
         let has_grown = self.edit(slot, |entries| {
             let held = entries.position_of(name);
             let Some(record) = self.merge_with_held(slot, entries, held, record, includes) else { return false };
-            let before = entries.usage().dirty_bytes;
+            let before = entries.usage().memory_bytes();
             self.memory.invalidate(name);
             let Some(position) = entries.put_dirty(held, name, &record) else { return false };
             let state = entries.state_mut(position);
             state.flags.set(EntryFlags::NEW, true);
             state.flags.set(EntryFlags::UNLOGGED, is_unlogged || state.flags.has(EntryFlags::UNLOGGED));
-            entries.usage().dirty_bytes > before
+            entries.usage().memory_bytes() > before
         });
         if has_grown {
             self.borrow_memory();

@@ -3,8 +3,8 @@
 use std::io;
 use std::sync::{Arc, PoisonError};
 
-use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros};
-use isochrone_replica::{Causes, Entry, Record, is_object_version};
+use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros, lock};
+use isochrone_replica::{Causes, Entry, Record};
 
 use super::Cache;
 use super::block::{EntryHead, FlushedValue};
@@ -39,7 +39,7 @@ impl CachedRecord {
 #[derive(Clone, Copy)]
 pub(crate) struct SweepFilter<'a> {
     pub(crate) now: WallMicros,
-    /// The time up to which all of a namespace's entries are wanted.
+    /// For a namespace, the time up to which any entry with contents that old is wanted.
     pub(crate) all_through: &'a dyn Fn(&Namespace) -> Hlc,
 }
 
@@ -60,9 +60,8 @@ impl Cache {
                 self.meters.cache_damaged.increment(1);
                 self.losses.record(slot, version.hlc);
                 self.memory.invalidate(entries.name_at(position));
-                let state = entries.state_mut(position);
-                state.flags.set(EntryFlags::DAMAGED, true);
-                state.credits = 0;
+                entries.state_mut(position).flags.set(EntryFlags::DAMAGED, true);
+                lock(&self.damaged).push(entries.ticket(slot, position));
                 None
             }
         }
@@ -124,7 +123,7 @@ impl Cache {
         CopyArena::prefetch_copies(&copies);
     }
 
-    /// Counts a slot's values in `ns` that exist at `now`, in whole milliseconds. Only after a flush does that read any records.
+    /// Counts a slot's values in `ns` that exist at `now`, in whole milliseconds. It reads only the objects that a flush has cut.
     pub(crate) fn count_values(&self, slot: Slot, ns: &Namespace, now: WallMicros, flush: Option<Version>) -> u64 {
         let Some(mut entries) = self.lock_if_used(slot) else { return 0 };
         let first = BorrowedName::new(ns, Kind::Value, b"");
@@ -138,7 +137,7 @@ impl Cache {
                 _ if state.flags.has(EntryFlags::DELETED) || state.flags.has(EntryFlags::DAMAGED) => false,
                 Some(flush) if entries.version_at(position) < flush => false,
                 // The flush may have removed a part of the object.
-                Some(flush) if is_object_version(entries.version_at(position)) => {
+                Some(flush) if entries.oldest_at(position) <= flush.hlc => {
                     let record = self.read_at(slot, &mut entries, position).and_then(CachedRecord::into_record);
                     record.is_some_and(|record| is_unexpired(record.after_flush(flush)))
                 }
@@ -200,7 +199,7 @@ fn next_match(entries: &SlotEntries, mut start: usize, filter: Option<SweepFilte
             let state = &entries.states()[*position];
             state.deadline <= now
                 || state.flags.has(EntryFlags::COLLECTABLE)
-                || through > Hlc::ZERO && entries.version_at(*position).hlc <= through
+                || through > Hlc::ZERO && entries.oldest_at(*position) <= through
         };
         if let Some(position) = (start..end).filter(is_wanted).find(is_intact) {
             return Some(position);

@@ -192,6 +192,11 @@ impl<'t> CommitWork<'t> {
             if placed.evictable && cost > self.options.evictable_bytes_max {
                 return Ok(Err(self.full("the value is larger than the budget of evictable data")));
             }
+            let has_deadline =
+                || matches!(&placed.write, Write::Merge(record) if record.expires_at().is_some()) || placed.write.sets_deadline();
+            if placed.evictable && self.cache.is_full_for(&placed.ns) && !placed.write.frees() && !has_deadline() {
+                return Ok(Err(self.full("keys without a TTL have filled the cache, and this namespace does not evict them")));
+            }
             // The operation log has its own limit, so a full durable budget does not stop a cache (C7).
             if !placed.evictable {
                 durable += cost + if set.log { logged_cost(placed) } else { 0 };

@@ -5,6 +5,8 @@
 //!   new key ──> small queue (a tenth) ──used──> main queue: an entry with credits loses one and goes round again
 //!                     └─ not used ──> evicted, leaving a ghost; if the key is written again, it goes directly to the main queue
 //! ```
+//!
+//! Memory-only entries have queues of their own. They fill the memory long before the others fill the disk, and would push those out.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -72,9 +74,24 @@ impl ExpiryBuckets {
     }
 }
 
-pub(super) struct EvictionPolicy {
+#[derive(Default)]
+struct FifoQueues {
     small: VecDeque<Ticket>,
     main: VecDeque<Ticket>,
+}
+
+impl FifoQueues {
+    fn pop(&mut self) -> Option<(Ticket, Candidate)> {
+        if self.small.len() > (self.small.len() + self.main.len()) / SMALL_SHARE {
+            return Some((self.small.pop_front()?, Candidate::Small));
+        }
+        Some((self.main.pop_front()?, Candidate::Main))
+    }
+}
+
+pub(super) struct EvictionPolicy {
+    on_disk: FifoQueues,
+    memory_only: FifoQueues,
     ghosts: GhostNames,
     expiry: ExpiryBuckets,
 }
@@ -82,34 +99,47 @@ pub(super) struct EvictionPolicy {
 impl EvictionPolicy {
     pub(super) fn new() -> Self {
         let expiry = ExpiryBuckets { earliest: vec![NEVER; SLOTS.into()].into(), by_second: BTreeSet::new(), expired: Vec::new() };
-        Self { small: VecDeque::new(), main: VecDeque::new(), ghosts: GhostNames::default(), expiry }
+        Self { on_disk: FifoQueues::default(), memory_only: FifoQueues::default(), ghosts: GhostNames::default(), expiry }
     }
 
-    /// Admits a new entry. A write to an existing one keeps its place, and is a use unless it deletes the key.
-    pub(super) fn record_write(&mut self, slot: Slot, entries: &mut SlotEntries, position: usize) {
+    const fn queues_for(&mut self, flags: EntryFlags) -> &mut FifoQueues {
+        if flags.has(EntryFlags::MEMORY_ONLY) { &mut self.memory_only } else { &mut self.on_disk }
+    }
+
+    /// Records an entry's deadline, and queues it unless it is pinned or has a place already.
+    pub(super) fn admit(&mut self, slot: Slot, entries: &mut SlotEntries, position: usize) {
         let state = entries.state_mut(position);
         self.expiry.record(slot, state.deadline);
-        if state.flags.set(EntryFlags::TRACKED, true) {
-            state.add_credits(u8::from(!state.flags.has(EntryFlags::DELETED)));
+        if state.flags.has(EntryFlags::PINNED) || state.flags.set(EntryFlags::TRACKED, true) {
             return;
         }
+        let flags = state.flags;
         let was_evicted = self.ghosts.take(xxh3_64(entries.name_at(position).key));
-        let queue = if was_evicted { &mut self.main } else { &mut self.small };
+        let queues = self.queues_for(flags);
+        let queue = if was_evicted { &mut queues.main } else { &mut queues.small };
         queue.push_back(entries.ticket(slot, position));
     }
 
+    /// Prefers the kind of entry that has more than half of what is scarce.
     fn next_candidate(&mut self, cache: &Cache, now: u32) -> Option<(Ticket, Candidate)> {
         if let Some(ticket) = self.expiry.pop_expired(cache, now) {
             return Some((ticket, Candidate::Expired));
         }
-        if self.small.len() > (self.small.len() + self.main.len()) / SMALL_SHARE {
-            return Some((self.small.pop_front()?, Candidate::Small));
+        let usage = cache.usage();
+        let scarce_bytes = if usage.cost > cache.budget_bytes { usage.cost } else { usage.resident_bytes() };
+        if usage.memory_only_bytes > scarce_bytes / 2 {
+            self.memory_only.pop().or_else(|| self.on_disk.pop())
+        } else {
+            self.on_disk.pop().or_else(|| self.memory_only.pop())
         }
-        Some((self.main.pop_front()?, Candidate::Main))
     }
 
-    /// Whether a candidate stays. If it does, its ticket is queued again.
+    /// Whether a candidate stays. If it does, its ticket is queued again, unless it has been pinned.
     fn keeps(&mut self, cache: &Cache, ticket: Ticket, candidate: Candidate, entries: &mut SlotEntries, position: usize) -> bool {
+        if entries.has(position, EntryFlags::PINNED) {
+            entries.state_mut(position).flags.set(EntryFlags::TRACKED, false);
+            return true;
+        }
         // Reads that the memory tier served did not reach the entry.
         let hits = if entries.has(position, EntryFlags::READ) { cache.memory.take_hits(entries.name_at(position)) } else { 0 };
         let state = entries.state_mut(position);
@@ -122,20 +152,23 @@ impl EvictionPolicy {
             }
             return false;
         }
-        self.main.push_back(ticket);
+        self.queues_for(state.flags).main.push_back(ticket);
         true
     }
 
     pub(super) fn purge(&mut self, cache: &Cache, steps: usize) {
-        purge(&mut self.small, cache, steps, |ticket| *ticket);
-        purge(&mut self.main, cache, steps, |ticket| *ticket);
+        for queue in [&mut self.on_disk.small, &mut self.on_disk.main, &mut self.memory_only.small, &mut self.memory_only.main] {
+            purge(queue, cache, steps, |ticket| *ticket);
+        }
     }
 }
 
 impl CacheKeeper {
+    /// Whether an entry must be evicted, and one can be.
     pub(super) fn is_over_budget(&self) -> bool {
         let usage = self.cache.usage();
-        usage.cost > self.cache.budget_bytes || usage.index_bytes > self.cache.index_bytes_max()
+        let is_over = usage.cost > self.cache.budget_bytes || usage.resident_bytes() > self.cache.resident_bytes_max();
+        is_over && usage.cost > usage.pinned_cost
     }
 
     /// Examines up to `steps` candidates while the cache is over its budget. An entry whose latest write is not registered stays.

@@ -10,7 +10,6 @@ use tokio::time::Instant;
 
 use super::{CacheKeeper, purge};
 use crate::Driver;
-use crate::codec::StoredRecord;
 use crate::eventual::cache::Cache;
 use crate::eventual::cache::entries::{EntryFlags, SlotEntries, Ticket};
 use crate::eventual::cache::files::Stream;
@@ -91,9 +90,9 @@ impl FlushQueue {
     }
 }
 
-/// Whether an entry is dirty, and its latest write is registered.
+/// Whether an entry is dirty, its latest write is registered, and its namespace uses the disk.
 fn may_flush(entries: &SlotEntries, position: usize) -> bool {
-    !entries.has(position, EntryFlags::FLUSHED) && !entries.has(position, EntryFlags::NEW)
+    [EntryFlags::FLUSHED, EntryFlags::NEW, EntryFlags::MEMORY_ONLY].into_iter().all(|flag| !entries.has(position, flag))
 }
 
 impl CacheKeeper {
@@ -163,7 +162,7 @@ impl CacheKeeper {
             return false;
         }
         let Some(record) = entries.copy_at(position) else { return false };
-        self.files.block.push(slot, entries.name_at(position), &StoredRecord::of(&record, None));
+        self.files.block.push(slot, entries.name_at(position), &record);
         true
     }
 
@@ -225,6 +224,7 @@ impl CacheKeeper {
 
     /// Syncs what was flushed, and records the entries that are still dirty as losses (C1).
     pub(crate) async fn finish_close(&mut self) -> Result<(), StorageFailure> {
+        self.remove_damaged();
         let bytes = self.cache.usage().dirty_bytes;
         if bytes > 0 {
             tracing::warn!(bytes, "dropped evictable values that could not be flushed before shutdown");

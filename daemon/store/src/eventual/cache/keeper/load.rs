@@ -10,6 +10,7 @@ use crate::eventual::cache::Cache;
 use crate::eventual::cache::block::{BlockPosition, BlockRecord, FileId, read_heads};
 use crate::eventual::cache::directory::CacheDirectory;
 use crate::eventual::cache::files::CacheFiles;
+use crate::eventual::cache::policies::CachePolicies;
 use crate::eventual::layers::RowLayers;
 use crate::{Medium, OpenError, StoreOptions};
 
@@ -22,12 +23,16 @@ impl CacheKeeper {
         let present = directory.list().map_err(refused)?;
         let (files, is_damaged) = CacheFiles::read(directory, Arc::clone(&cache.files), layers, cache.budget_bytes, options.seed)
             .map_err(|error| medium.refused(&error.to_string()))?;
+        let policies = Arc::new(CachePolicies::read(layers).map_err(|error| medium.refused(&error.to_string()))?);
+        cache.policies.store(Arc::clone(&policies));
         let wanted = files.live.files();
         present.iter().filter(|id| !wanted.contains(id)).for_each(|id| files.delete(*id));
         let mut keeper = Self {
             cache,
             files,
             policy: EvictionPolicy::new(),
+            policies,
+            are_policies_saved: true,
             flushes: FlushQueue::new(options.driver),
             committed: Vec::new(),
             committed_bytes: 0,

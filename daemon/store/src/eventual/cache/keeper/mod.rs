@@ -12,13 +12,14 @@ mod staged;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use isochrone_ident::{Slot, WallMicros};
+use isochrone_ident::{Slot, WallMicros, lock};
 
 use super::Cache;
 use super::block::BlockPosition;
 use super::entries::{EntryFlags, SlotEntries, Ticket};
 use super::files::CacheFiles;
 use super::pending::{ClaimedValue, ClaimedWrite, PendingFacts};
+use super::policies::CachePolicies;
 use crate::eventual::cached_read::{PREFETCH_KEYS, PrefetchList};
 use crate::log::checkpoint::StorageFailure;
 use eviction::EvictionPolicy;
@@ -36,6 +37,9 @@ pub(crate) struct CacheKeeper {
     cache: Arc<Cache>,
     files: CacheFiles,
     policy: EvictionPolicy,
+    /// The namespaces' policies that the entries' flags reflect.
+    policies: Arc<CachePolicies>,
+    are_policies_saved: bool,
     flushes: FlushQueue,
     /// Dirty entries that a commit wrote. They are flushed before the next WAL frame.
     committed: Vec<Ticket>,
@@ -54,6 +58,8 @@ impl CacheKeeper {
     /// Removes pending writes from the queue, for the next commit to register.
     pub(crate) fn claim_pending(&mut self) -> (Vec<ClaimedWrite>, PendingFacts) {
         let cache = Arc::clone(&self.cache);
+        self.adopt_policies();
+        self.remove_damaged();
         let (pending, facts) = cache.pending.take(PENDING_PER_COMMIT);
         let mut claimed = Vec::with_capacity(pending.len());
         let mut pending = pending.into_iter();
@@ -62,9 +68,10 @@ impl CacheKeeper {
             cache.prefetch(&next);
             drop(next);
             for pending in pending.by_ref().take(PREFETCH_KEYS) {
-                let mut entries = cache.lock(pending.slot);
-                let position = entries.position_of(pending.name()).filter(|position| entries.has(*position, EntryFlags::NEW));
-                let value = position.map(|position| self.claim(pending.slot, &mut entries, position));
+                let value = cache.edit(pending.slot, |entries| {
+                    let position = entries.position_of(pending.name()).filter(|position| entries.has(*position, EntryFlags::NEW))?;
+                    Some(self.claim(pending.slot, entries, position))
+                });
                 claimed.push(ClaimedWrite { pending, value });
             }
         }
@@ -92,10 +99,51 @@ impl CacheKeeper {
         self.cache.pending.push_back(claimed.into_iter().map(|claimed| claimed.pending), facts);
     }
 
-    /// Does the bookkeeping for an entry that was written.
+    fn remove_damaged(&mut self) {
+        let cache = Arc::clone(&self.cache);
+        let damaged = std::mem::take(&mut *lock(&cache.damaged));
+        for ticket in damaged {
+            cache.edit(ticket.slot, |entries| {
+                if let Some(position) = entries.redeem(ticket).filter(|position| entries.has(*position, EntryFlags::DAMAGED)) {
+                    self.remove_entry(entries, position);
+                }
+            });
+        }
+    }
+
+    /// Applies changed policies to all entries.
+    fn adopt_policies(&mut self) {
+        let cache = Arc::clone(&self.cache);
+        let policies = cache.policies.load();
+        if Arc::ptr_eq(&policies, &self.policies) {
+            return;
+        }
+        self.policies = Arc::clone(&policies);
+        self.are_policies_saved = false;
+        for slot in Slot::all().filter(|slot| cache.slot_usage(*slot).keys > 0) {
+            cache.edit(slot, |entries| {
+                for position in 0..entries.len() {
+                    entries.apply_policy(position, policies.of(entries.name_at(position).ns));
+                    self.queue(slot, entries, position);
+                }
+            });
+        }
+    }
+
+    /// Does the bookkeeping for an entry that was written. A write to a known entry is a use, unless it deletes the key.
     fn track(&mut self, slot: Slot, entries: &mut SlotEntries, position: usize) {
         self.writes += 1;
-        self.policy.record_write(slot, entries, position);
+        if !self.policies.is_empty() {
+            entries.apply_policy(position, self.policies.of(entries.name_at(position).ns));
+        }
+        let state = entries.state_mut(position);
+        state.add_credits(u8::from(state.flags.has(EntryFlags::TRACKED) && !state.flags.has(EntryFlags::DELETED)));
+        self.queue(slot, entries, position);
+    }
+
+    /// Gives an entry the tickets that it lacks, and kills its outdated record.
+    fn queue(&mut self, slot: Slot, entries: &mut SlotEntries, position: usize) {
+        self.policy.admit(slot, entries, position);
         if entries.has(position, EntryFlags::FLUSHED) {
             return;
         }
@@ -104,7 +152,7 @@ impl CacheKeeper {
         if let Some(outdated) = state.location.take() {
             self.files.set_live(outdated, false);
         }
-        if !state.flags.set(EntryFlags::QUEUED, true) {
+        if !state.flags.has(EntryFlags::MEMORY_ONLY) && !state.flags.set(EntryFlags::QUEUED, true) {
             state.flags.set(EntryFlags::IDLE, true);
             self.flushes.push(ticket);
         }

@@ -7,10 +7,10 @@ use isochrone_ident::{Key, Kind, Namespace, Slot, Version};
 use isochrone_replica::Record;
 
 use super::CacheKeeper;
-use crate::codec::StoredRecord;
 use crate::eventual::cache::block::{EntryHead, Location};
 use crate::eventual::cache::entries::{EntryFlags, SlotEntries};
 use crate::eventual::cache::files::Stream;
+use crate::eventual::cache::policies::CachePolicies;
 use crate::eventual::cache::with_own_bytes;
 use crate::eventual::layers::RowLayer;
 use crate::eventual::memory::BorrowedName;
@@ -38,6 +38,10 @@ impl StagedChange {
         BorrowedName::new(&self.ns, self.kind, self.key.as_bytes())
     }
 
+    fn record_to_write(&self, policies: &CachePolicies) -> Option<&Record> {
+        if policies.of(self.name().ns).is_memory_only { None } else { self.record.as_ref() }
+    }
+
     fn bytes(&self) -> usize {
         self.key.as_bytes().len() + self.record.as_ref().map_or(0, Record::bytes)
     }
@@ -49,7 +53,7 @@ pub(crate) type StagedChanges = BTreeMap<Vec<u8>, StagedChange>;
 impl CacheKeeper {
     /// Whether the cache has changes that the next WAL frame must save.
     pub(crate) fn needs_frame(&self) -> bool {
-        !self.committed.is_empty() || !self.files.live.is_saved()
+        !self.committed.is_empty() || !self.files.live.is_saved() || !self.are_policies_saved
     }
 
     /// The size of the records that [`Self::prepare_frame`] would write.
@@ -67,8 +71,8 @@ impl CacheKeeper {
             let outdated = entries.position_of(change.name()).and_then(|position| entries.states()[position].location);
             drop(entries);
             planned.extend(outdated.map(|location| (location, false)));
-            if let Some(record) = &change.record {
-                self.files.block.push(change.slot, change.name(), &StoredRecord::of(record, None));
+            if let Some(record) = change.record_to_write(&self.policies) {
+                self.files.block.push(change.slot, change.name(), record);
             }
             if self.files.is_block_full() {
                 written.extend(self.files.append(Stream::Committed)?);
@@ -76,11 +80,12 @@ impl CacheKeeper {
         }
         written.extend(self.files.append(Stream::Committed)?);
         self.files.take_sync_job(Stream::Committed).run()?;
-        for (change, (head, location)) in staged.values_mut().filter(|change| change.record.is_some()).zip(written) {
+        for (change, (head, location)) in staged.values_mut().filter(|change| change.record_to_write(&self.policies).is_some()).zip(written)
+        {
             change.written = Some((head, location));
             planned.push((location, true));
         }
-        Ok(self.files.unsaved_rows(&planned))
+        Ok(self.unsaved_rows(&planned))
     }
 
     /// Returns the rows that a checkpoint must include, because it has the other rows of commits that had no frame. On a full disk, the
@@ -88,9 +93,17 @@ impl CacheKeeper {
     pub(crate) fn prepare_checkpoint(&mut self) -> Result<RowLayer, String> {
         let flushed = self.flush_committed();
         match self.files.take_sync_job(Stream::Committed).run().and(flushed) {
-            Ok(()) | Err(StorageFailure::Full(_)) => Ok(self.files.unsaved_rows(&[])),
+            Ok(()) | Err(StorageFailure::Full(_)) => Ok(self.unsaved_rows(&[])),
             Err(StorageFailure::Fatal(detail)) => Err(detail),
         }
+    }
+
+    fn unsaved_rows(&self, planned: &[(Location, bool)]) -> RowLayer {
+        let mut rows = self.files.unsaved_rows(planned);
+        if !self.are_policies_saved {
+            self.policies.write_row(&mut rows);
+        }
+        rows
     }
 
     /// Makes the changes visible. `publish_rows` does that for the tables. A key that moves between the two is always in one of them.
@@ -110,6 +123,7 @@ impl CacheKeeper {
         }
         if has_frame {
             self.files.mark_saved();
+            self.are_policies_saved = true;
             self.has_new_frame = true;
         }
     }
@@ -139,7 +153,8 @@ impl CacheKeeper {
         };
         let Some(position) = position else { return };
         self.track(change.slot, entries, position);
-        if change.written.is_none() && !entries.state_mut(position).flags.set(EntryFlags::COMMITTED, true) {
+        let must_flush = change.written.is_none() && !entries.has(position, EntryFlags::MEMORY_ONLY);
+        if must_flush && !entries.state_mut(position).flags.set(EntryFlags::COMMITTED, true) {
             self.committed.push(entries.ticket(change.slot, position));
             self.committed_bytes += change.bytes();
         }

@@ -1,0 +1,58 @@
+//! The size of the cache's entries.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// The size of some entries. A *cost* counts against the budget of evictable data, and the other sizes are memory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct CacheUsage {
+    pub(crate) keys: u64,
+    pub(crate) cost: u64,
+    /// The part of `cost` that is not on disk.
+    pub(crate) unwritten_cost: u64,
+    /// The memory of flushed entries.
+    pub(crate) index_bytes: u64,
+    /// The memory of the entries that a flush would shrink.
+    pub(crate) dirty_bytes: u64,
+    /// The memory of the entries that are never flushed.
+    pub(crate) memory_only_bytes: u64,
+    /// The parts of `cost` and of [`Self::resident_bytes`] that cannot be evicted.
+    pub(crate) pinned_cost: u64,
+    pub(crate) pinned_bytes: u64,
+}
+
+impl CacheUsage {
+    /// The memory that only eviction frees.
+    pub(crate) const fn resident_bytes(&self) -> u64 {
+        self.index_bytes + self.memory_only_bytes
+    }
+
+    pub(crate) const fn memory_bytes(&self) -> u64 {
+        self.resident_bytes() + self.dirty_bytes
+    }
+
+    const fn fields(self) -> [u64; 8] {
+        let Self { keys, cost, unwritten_cost, index_bytes, dirty_bytes, memory_only_bytes, pinned_cost, pinned_bytes } = self;
+        [keys, cost, unwritten_cost, index_bytes, dirty_bytes, memory_only_bytes, pinned_cost, pinned_bytes]
+    }
+}
+
+/// The sum of all slots' usage.
+#[derive(Default)]
+pub(super) struct UsageTotals([AtomicU64; 8]);
+
+impl UsageTotals {
+    pub(super) fn get(&self) -> CacheUsage {
+        let [keys, cost, unwritten_cost, index_bytes, dirty_bytes, memory_only_bytes, pinned_cost, pinned_bytes] =
+            self.0.each_ref().map(|total| total.load(Ordering::Relaxed));
+        CacheUsage { keys, cost, unwritten_cost, index_bytes, dirty_bytes, memory_only_bytes, pinned_cost, pinned_bytes }
+    }
+
+    /// Call this under the slot's lock, so that no total falls below zero.
+    pub(super) fn change(&self, before: CacheUsage, after: CacheUsage) {
+        for ((total, before), after) in self.0.iter().zip(before.fields()).zip(after.fields()) {
+            if before != after {
+                total.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
+            }
+        }
+    }
+}

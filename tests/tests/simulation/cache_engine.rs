@@ -1,0 +1,94 @@
+//! What Redis clients see of the cache engine in a region with two daemons: counts, scans and a namespace's eviction setting.
+
+use std::collections::BTreeSet;
+
+use tests::redis::{CACHE, Connection, Reply};
+use tests::run::Plan;
+use tests::scenario::{Scenario, pause, play};
+use tests::shared::lock;
+
+use crate::redis_scenarios::{DAEMONS, plan};
+
+async fn send_all(s: &Scenario, daemon: usize, commands: impl IntoIterator<Item = String>) -> Vec<Reply> {
+    let commands = Vec::from_iter(commands);
+    s.at(daemon, async move |node, _| Connection::open(&node).pipeline(CACHE, &commands).await).await
+}
+
+async fn send(s: &Scenario, daemon: usize, command: &str) -> Reply {
+    send_all(s, daemon, [command.to_owned()]).await.remove(0)
+}
+
+/// Returns the keys of a whole iteration, which changes its daemon now and then.
+async fn scan(s: &Scenario, count: usize) -> Vec<String> {
+    let mut keys = Vec::new();
+    let mut cursor = "0".to_owned();
+    for page in 0.. {
+        let reply = send(s, if page % 7 == 6 { 3 } else { 0 }, &format!("SCAN {cursor} COUNT {count}")).await;
+        let Reply::Array(parts) = &reply else { panic!("{reply}") };
+        let [next, Reply::Array(found)] = parts.as_slice() else { panic!("{reply}") };
+        assert!(found.len() <= count);
+        keys.extend(found.iter().map(Reply::to_string));
+        cursor = next.to_string();
+        if cursor == "0" {
+            break;
+        }
+    }
+    keys
+}
+
+#[test]
+fn dbsize_and_scan_find_exactly_the_keys_that_exist() {
+    play(&plan(None), async |s| {
+        s.settle_with_slots().await;
+        let each = |count: usize, command: &'static str| (0..count).map(move |number| command.replace('#', &number.to_string()));
+        for command in ["SET flushed# v", "HSET begun-before# a 1", "HSET emptied# a 1"] {
+            send_all(&s, 0, each(20, command)).await;
+        }
+        pause(3_000).await;
+        send(&s, 0, "FLUSHDB").await;
+        let later =
+            ["HSET begun-before# b 1", "SADD emptied# a", "SREM emptied# a", "SET deleted# v", "DEL deleted#", "SET expired# v PX 100"];
+        for command in later.into_iter().chain(["SET expiring# v EX 600"]) {
+            send_all(&s, 0, each(20, command)).await;
+        }
+        send_all(&s, 0, each(1_200, "SET plain# v")).await;
+        let expected: BTreeSet<String> = each(20, "begun-before#").chain(each(20, "expiring#")).chain(each(1_200, "plain#")).collect();
+        // First while the values are in memory, and then when they are in files.
+        for wait_ms in [101, 5_000] {
+            pause(wait_ms).await;
+            assert_eq!(send(&s, 0, "DBSIZE").await.to_string(), expected.len().to_string());
+            for count in [30, 700] {
+                assert_eq!(scan(&s, count).await, Vec::from_iter(expected.clone()));
+            }
+        }
+    });
+}
+
+#[test]
+fn e11_a_namespace_that_evicts_only_expiring_keys_keeps_the_others_in_every_region() {
+    const CLUSTER_FILE: &str = "[[namespace]]\nname = \"cache\"\nmode = \"eventual\"\nevict = \"expiring\"\n\
+                                [[redis_database]]\nnumber = 0\nnamespace = \"cache\"\n";
+    play(&Plan { cluster_file: CLUSTER_FILE, ..plan(None) }, async |s| {
+        lock(&s.shared.budgets).extend((0..DAEMONS).map(|daemon| (daemon, (32 << 10, 16 << 20))));
+        s.settle_with_slots().await;
+        let value = "v".repeat(1_000);
+        send(&s, 0, "SADD tag entry").await;
+        for turn in 0..20 {
+            send_all(&s, 0, (0..10).map(|number| format!("SET entry-{turn}-{number} {value} EX 600"))).await;
+            send_all(&s, 0, (0..10).map(|number| format!("GET entry-{turn}-{number}"))).await;
+            pause(100).await;
+        }
+        pause(1_000).await;
+        for daemon in 0..DAEMONS {
+            assert_eq!(send(&s, daemon, "EXISTS tag").await.to_string(), "1", "daemon {daemon}");
+            assert_eq!(send(&s, daemon, "EXISTS entry-0-0").await.to_string(), "0", "daemon {daemon}");
+        }
+        let mut rejected = 0;
+        for number in 0..100 {
+            rejected += usize::from(send(&s, 0, &format!("SET pinned-{number} {value}")).await.to_string().contains("OOM"));
+            pause(5).await;
+        }
+        assert!((35..60).contains(&rejected), "{rejected}");
+        assert_eq!(send(&s, 0, "EXISTS tag pinned-0").await.to_string(), "2");
+    });
+}
