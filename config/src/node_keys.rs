@@ -430,12 +430,12 @@ const STORE: &[KeySpec] = &[
     KeySpec::new(
         "store.memory_bytes",
         bytes(ByteSize::mib(1), ByteSize::gib(1 << 20)),
-        "The store's memory budget. The default follows the machine's memory, like those of the other budgets named here. \
-         Up to 72MiB, but at most three eighths, holds recent writes and database pages. Up to three quarters \
-         of the rest hold the keys of evictable namespaces, at about 70 bytes plus the key each. What remains caches values (a 100-byte \
-         value takes about 170 bytes). The process uses up to 300MiB in addition to this budget, strong.memory_bytes, \
-         strong.copies_bytes, copies.bytes and bodies in flight. That overhead is 100MiB when idle. Its peak is a third lower with \
-         `MIMALLOC_PURGE_DELAY=10` in the environment, which the files in deploy/ set.",
+        "The store's memory budget. The default follows the machine's memory, like those of the other budgets named here. Up to 72MiB, \
+         but at most three eighths, holds recent writes and database pages. Up to three quarters of the rest hold the keys of evictable \
+         namespaces, at about 70 bytes plus the key each. What remains caches values (a 100-byte value takes about 170 bytes). The \
+         process uses up to 300MiB in addition to this budget, strong.memory_bytes, strong.copies_bytes, copies.bytes and bodies in \
+         flight. That overhead is 100MiB when idle. Its peak is a third lower with `MIMALLOC_PURGE_DELAY=10` in the environment, which \
+         the files in deploy/ set.",
     )
     .default("256MiB"),
     KeySpec::new(

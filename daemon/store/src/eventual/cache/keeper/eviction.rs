@@ -179,12 +179,12 @@ impl CacheKeeper {
             if !self.is_over_budget() {
                 return;
             }
-            let Some((ticket, candidate)) = self.policy.next_candidate(&cache, now) else { return };
+            let Some((ticket, candidate)) = self.eviction.next_candidate(&cache, now) else { return };
             cache.edit(ticket.slot, |entries| {
                 let Some(position) = entries.redeem(ticket) else { return };
                 let stays = match candidate {
                     Candidate::Expired => entries.has(position, EntryFlags::NEW) || entries.states()[position].deadline >= now,
-                    Candidate::Small | Candidate::Main => self.policy.keeps(&cache, ticket, candidate, entries, position),
+                    Candidate::Small | Candidate::Main => self.eviction.keeps(&cache, ticket, candidate, entries, position),
                 };
                 if !stays {
                     let list = if entries.states()[position].deadline < now { &mut evicted.expired } else { &mut evicted.others };

@@ -30,7 +30,7 @@ impl CacheKeeper {
         let mut keeper = Self {
             cache,
             files,
-            policy: EvictionPolicy::new(),
+            eviction: EvictionPolicy::new(),
             policies,
             are_policies_saved: true,
             flushes: FlushQueue::new(options.driver),

@@ -36,7 +36,7 @@ const STEPS_PER_WRITE: usize = 4;
 pub(crate) struct CacheKeeper {
     cache: Arc<Cache>,
     files: CacheFiles,
-    policy: EvictionPolicy,
+    eviction: EvictionPolicy,
     /// The namespaces' policies that the entries' flags reflect.
     policies: Arc<CachePolicies>,
     are_policies_saved: bool,
@@ -143,7 +143,7 @@ impl CacheKeeper {
 
     /// Gives an entry the tickets that it lacks, and kills its outdated record.
     fn queue(&mut self, slot: Slot, entries: &mut SlotEntries, position: usize) {
-        self.policy.admit(slot, entries, position);
+        self.eviction.admit(slot, entries, position);
         if entries.has(position, EntryFlags::FLUSHED) {
             return;
         }
@@ -166,7 +166,7 @@ impl CacheKeeper {
         let steps = STEPS_MIN + STEPS_PER_WRITE * std::mem::take(&mut self.writes);
         self.evict(now, steps, evicted);
         let result = self.flush(steps).and_then(|()| self.compact());
-        self.policy.purge(&self.cache, steps);
+        self.eviction.purge(&self.cache, steps);
         self.flushes.purge(&self.cache, steps);
         self.cache.borrow_memory();
         let is_compacting = result?;
