@@ -31,7 +31,7 @@ const CHECKSUM_BYTES: usize = 8;
 pub(crate) type FileId = NonZeroU32;
 
 /// Where a record's value is stored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Location {
     pub(super) file: FileId,
     /// The number of earlier records in the file.

@@ -2,7 +2,6 @@
 
 use std::ops::Range;
 
-use bytes::Bytes;
 use isochrone_ident::{Hlc, Kind, Slot, Version, WallMicros};
 use isochrone_replica::internal::oldest_write;
 use isochrone_replica::{Live, Record, State, is_object_version};
@@ -10,7 +9,7 @@ use isochrone_replica::{Live, Record, State, is_object_version};
 use super::block::{EntryHead, Location};
 use super::policies::CachePolicy;
 use super::usage::CacheUsage;
-use crate::codec::StoredRecord;
+use crate::codec::{StoredRecord, encode_into};
 use crate::eventual::cached_read::touch;
 use crate::eventual::memory::{BorrowedName, CopyArena, CopyHandle, reserve_one};
 
@@ -19,10 +18,11 @@ const TAGS_AT_ONCE: usize = 32;
 /// With more entries, a binary search is faster than a scan of the tags.
 const TAG_SCAN_MAX: usize = 4096;
 /// An entry's memory beyond what its copy counts: the rest of its state, its tickets and its ghost.
-const STATE_BYTES: u64 = 24;
+const STATE_BYTES: u64 = 8;
 /// What a cache file holds for an entry beyond its key and the record's payload, and the part of that which is in the head.
 const STORED_BYTES: usize = 64;
 const HEAD_BYTES: usize = 48;
+const PLACEHOLDER_BYTES_MAX: usize = 40;
 /// The deadline of an entry that does not expire.
 pub(super) const NEVER: u32 = u32::MAX;
 
@@ -73,8 +73,6 @@ impl EntryFlags {
 /// What is known of an entry without unpacking its copy.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct EntryState {
-    /// The entry's live record in a cache file. It is outdated unless the entry is flushed. Only the committer changes it.
-    pub(super) location: Option<Location>,
     /// The bytes that count against the budget.
     cost: u32,
     /// The Unix second in which the entry expires, or [`NEVER`].
@@ -131,6 +129,8 @@ pub(super) struct SlotEntries {
     tags: Vec<u16>,
     states: Vec<EntryState>,
     arena: CopyArena,
+    /// The live records of flushed entries that have been overwritten, by tag and stamp. The next commit kills them.
+    outdated: Vec<((u16, u8), Location)>,
     usage: CacheUsage,
     next_stamp: u8,
 }
@@ -215,20 +215,41 @@ impl SlotEntries {
         self.arena.name(self.copies[position])
     }
 
-    /// Returns a dirty entry's record. For a flushed entry, only the version, the expiry time and whether it is a tombstone are valid.
+    /// Returns a dirty entry's record. For a flushed entry, only the version and the expiry time are valid.
     pub(super) fn copy_at(&self, position: usize) -> Option<Record> {
         self.arena.record(self.copies[position])?
     }
 
-    pub(super) fn head_at(&self, position: usize) -> Option<EntryHead> {
-        let copy = self.copy_at(position)?;
-        let mut head = EntryHead::of(&StoredRecord::of(&copy, None));
-        if let State::Live(live) = &copy.state
-            && self.has(position, EntryFlags::FLUSHED)
-        {
-            head.value_bytes = u32::from_le_bytes(*live.value.first_chunk()?);
+    /// Returns what memory has of a flushed entry, or `None` for a dirty one.
+    pub(super) fn flushed_at(&self, position: usize) -> Option<(EntryHead, Location)> {
+        if !self.has(position, EntryFlags::FLUSHED) {
+            return None;
         }
-        Some(head)
+        parse_placeholder(&self.copy_at(position)?)
+    }
+
+    pub(super) fn head_at(&self, position: usize) -> Option<EntryHead> {
+        match self.flushed_at(position) {
+            Some((head, _)) => Some(head),
+            None => Some(EntryHead::of(&StoredRecord::of(&self.copy_at(position)?, None))),
+        }
+    }
+
+    /// The entry's live record in a cache file, which is outdated if the entry is dirty.
+    pub(super) fn location_at(&self, position: usize) -> Option<Location> {
+        let outdated = || Some(self.outdated[self.outdated_index(position)?].1);
+        self.flushed_at(position).map(|(_, location)| location).or_else(outdated)
+    }
+
+    fn outdated_index(&self, position: usize) -> Option<usize> {
+        self.outdated.iter().position(|(id, _)| *id == (self.tags[position], self.states[position].stamp))
+    }
+
+    /// Sets a dirty entry's outdated record, and returns the previous one.
+    pub(super) fn replace_outdated(&mut self, position: usize, location: Option<Location>) -> Option<Location> {
+        let previous = self.outdated_index(position).map(|index| self.outdated.swap_remove(index).1);
+        self.outdated.extend(location.map(|location| ((self.tags[position], self.states[position].stamp), location)));
+        previous
     }
 
     pub(super) fn version_at(&self, position: usize) -> Version {
@@ -241,10 +262,10 @@ impl SlotEntries {
         if !is_object_version(version) {
             return version.hlc;
         }
-        let oldest = self.copy_at(position).and_then(|copy| match &copy.state {
-            State::Live(live) if self.has(position, EntryFlags::FLUSHED) => Some(Hlc(u64::from_le_bytes(*live.value.last_chunk()?))),
-            _ => oldest_write(&copy),
-        });
+        let oldest = match self.flushed_at(position) {
+            Some((head, _)) => head.oldest,
+            None => self.copy_at(position).as_ref().and_then(oldest_write),
+        };
         oldest.unwrap_or(version.hlc)
     }
 
@@ -262,6 +283,11 @@ impl SlotEntries {
 
     /// Stores a dirty record. `held` is the position of the entry with this name, if there is one. Returns `None` if the name is too long.
     pub(super) fn put_dirty(&mut self, held: Option<usize>, name: BorrowedName<'_>, record: &Record) -> Option<usize> {
+        if let Some(position) = held
+            && let Some((_, location)) = self.flushed_at(position)
+        {
+            self.replace_outdated(position, Some(location));
+        }
         let position = self.put_copy(held, name, record)?;
         let state = &mut self.states[position];
         let is_live = !matches!(record.state, State::Tombstone);
@@ -272,13 +298,13 @@ impl SlotEntries {
         Some(position)
     }
 
-    /// Like [`Self::put_dirty`], for a record that is in a cache file.
+    /// Like [`Self::put_dirty`], for a record that is in a cache file. The caller kills the record that the entry had.
     pub(super) fn put_flushed(&mut self, held: Option<usize>, name: BorrowedName<'_>, head: &EntryHead, at: Location) -> Option<usize> {
-        let position = self.put_copy(held, name, &placeholder(head))?;
+        let position = self.put_copy(held, name, &placeholder(head, at))?;
+        self.replace_outdated(position, None);
         let state = &mut self.states[position];
         state.describe(name.kind, head.is_live, head.expires_at, name.key.len() + at.length as usize + HEAD_BYTES);
         state.flags.set(EntryFlags::FLUSHED, true);
-        state.location = Some(at);
         self.count(position, u64::wrapping_add);
         Some(position)
     }
@@ -329,18 +355,20 @@ impl SlotEntries {
 
     /// Removes an entry, and returns the location that it had.
     pub(super) fn remove(&mut self, position: usize) -> Option<Location> {
+        let location = self.location_at(position);
+        self.replace_outdated(position, None);
         self.count(position, u64::wrapping_sub);
         self.arena.remove(self.copies.remove(position));
         self.arena.compact(self.copies.iter_mut());
         self.tags.remove(position);
-        let state = self.states.remove(position);
+        self.states.remove(position);
         if self.copies.len() < self.copies.capacity() / 4 {
             let capacity = self.copies.len() * 2;
             self.copies.shrink_to(capacity);
             self.tags.shrink_to(capacity);
             self.states.shrink_to(capacity);
         }
-        state.location
+        location
     }
 
     /// Adds an entry to the usage, or subtracts it.
@@ -368,15 +396,17 @@ impl SlotEntries {
     }
 }
 
-/// Encodes a head as a record that the arena can pack. Its value is the length of the real one, and then an object's oldest write.
-fn placeholder(head: &EntryHead) -> Record {
-    if !head.is_live {
-        return Record::tombstone(head.version);
-    }
-    let length = head.value_bytes.to_le_bytes();
-    let value =
-        head.oldest.map_or_else(|| Bytes::copy_from_slice(&length), |oldest| [&length[..], &oldest.0.to_le_bytes()].concat().into());
-    Record::live(head.version, Live { value, content_type: None, expires_at: head.expires_at })
+/// Encodes a flushed entry as a record that the arena can pack. Its value has the fields for which a record has no place.
+fn placeholder(head: &EntryHead, at: Location) -> Record {
+    let mut value = Vec::with_capacity(PLACEHOLDER_BYTES_MAX);
+    encode_into(&(head.is_live, head.value_bytes, head.oldest, at), &mut value);
+    Record::live(head.version, Live { value: value.into(), content_type: None, expires_at: head.expires_at })
+}
+
+fn parse_placeholder(record: &Record) -> Option<(EntryHead, Location)> {
+    let State::Live(live) = &record.state else { return None };
+    let (is_live, value_bytes, oldest, at) = postcard::from_bytes(&live.value).ok()?;
+    Some((EntryHead { version: record.version, is_live, expires_at: live.expires_at, value_bytes, oldest }, at))
 }
 
 #[cfg(test)]

@@ -46,11 +46,9 @@ pub(crate) struct SweepFilter<'a> {
 impl Cache {
     /// Reads the record at `position`. If its file does not return it, the entry becomes a loss (C1).
     pub(super) fn read_at(&self, slot: Slot, entries: &mut SlotEntries, position: usize) -> Option<CachedRecord> {
-        if !entries.has(position, EntryFlags::FLUSHED) {
+        let Some((EntryHead { version, .. }, at)) = entries.flushed_at(position) else {
             return entries.copy_at(position).map(CachedRecord::Dirty);
-        }
-        let at = entries.states()[position].location?;
-        let version = entries.version_at(position);
+        };
         let file = self.files.read().unwrap_or_else(PoisonError::into_inner).get(&at.file).cloned();
         let file = file.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound));
         match file.and_then(|file| FlushedValue::read(&*file, at, entries.name_at(position), version)) {
@@ -107,7 +105,11 @@ impl Cache {
     /// Like [`Self::head`], without the length, for which a dirty collection would have to be encoded.
     pub(crate) fn before(&self, slot: Slot, name: BorrowedName<'_>) -> Option<Before> {
         let entries = self.lock_if_used(slot)?;
-        Some(Before::of(&entries.copy_at(entries.intact(name)?)?))
+        let position = entries.intact(name)?;
+        match entries.flushed_at(position) {
+            Some((head, _)) => Some(Before { version: head.version, live: head.is_live, expires_at: head.expires_at }),
+            None => Some(Before::of(&entries.copy_at(position)?)),
+        }
     }
 
     /// See [`Store::prefetch`](crate::Store::prefetch).

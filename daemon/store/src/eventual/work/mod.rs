@@ -195,7 +195,9 @@ impl<'t> CommitWork<'t> {
             let has_deadline =
                 || matches!(&placed.write, Write::Merge(record) if record.expires_at().is_some()) || placed.write.sets_deadline();
             if placed.evictable && self.cache.is_full_for(&placed.ns) && !placed.write.frees() && !has_deadline() {
-                return Ok(Err(self.full("keys without a TTL have filled the cache, and this namespace does not evict them")));
+                return Ok(Err(
+                    self.full("keys without a TTL have filled `store.evictable_bytes` or `store.memory_bytes` (`evict = \"expiring\"`)")
+                ));
             }
             // The operation log has its own limit, so a full durable budget does not stop a cache (C7).
             if !placed.evictable {

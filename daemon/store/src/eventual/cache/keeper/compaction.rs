@@ -9,7 +9,6 @@ use std::sync::Arc;
 use super::CacheKeeper;
 use crate::eventual::cache::block::{BlockPosition, BlockRecord, read_heads};
 use crate::eventual::cache::directory::FileHandle;
-use crate::eventual::cache::entries::EntryFlags;
 use crate::eventual::cache::files::{CacheFile, Stream};
 use crate::log::checkpoint::StorageFailure;
 
@@ -103,14 +102,16 @@ impl CacheKeeper {
     fn relocate(&mut self, records: &[BlockRecord<'_>]) -> Result<(), StorageFailure> {
         self.cache.meters.cache_compacted_bytes.increment(self.files.block.bytes() as u64);
         for (record, (_, location)) in records.iter().zip(self.files.append(Stream::Committed)?) {
-            let mut entries = self.cache.lock(record.slot);
             self.files.set_live(record.location, false);
-            let Some(position) = entries.position_of(record.name) else { continue };
-            let state = entries.state_mut(position);
-            if state.location == Some(record.location) {
-                state.location = state.flags.has(EntryFlags::FLUSHED).then_some(location);
-                self.files.set_live(location, state.location.is_some());
-            }
+            let is_live = self.cache.edit(record.slot, |entries| {
+                let position = entries.intact(record.name);
+                let is_current = |position: &usize| entries.flushed_at(*position).is_some_and(|(_, at)| at == record.location);
+                position
+                    .filter(is_current)
+                    .and_then(|position| entries.put_flushed(Some(position), record.name, &record.head, location))
+                    .is_some()
+            });
+            self.files.set_live(location, is_live);
         }
         Ok(())
     }

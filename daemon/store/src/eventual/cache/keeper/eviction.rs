@@ -14,10 +14,10 @@ use std::sync::Arc;
 use isochrone_ident::{SLOTS, Slot, WallMicros};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{CacheKeeper, purge};
+use super::{CacheKeeper, purge, push};
 use crate::Changed;
 use crate::eventual::cache::Cache;
-use crate::eventual::cache::entries::{EntryFlags, NEVER, SlotEntries, Ticket, second_of};
+use crate::eventual::cache::entries::{EntryFlags, EntryState, NEVER, SlotEntries, Ticket, second_of};
 use crate::eventual::memory::GhostNames;
 
 /// The small queue holds the number of entries divided by this.
@@ -106,18 +106,26 @@ impl EvictionPolicy {
         if flags.has(EntryFlags::MEMORY_ONLY) { &mut self.memory_only } else { &mut self.on_disk }
     }
 
-    /// Records an entry's deadline, and queues it unless it is pinned or has a place already.
-    pub(super) fn admit(&mut self, slot: Slot, entries: &mut SlotEntries, position: usize) {
-        let state = entries.state_mut(position);
+    /// Records an entry's deadline. Returns whether the caller must queue it, because it is not pinned and has no place yet.
+    pub(super) fn register(&mut self, slot: Slot, state: &mut EntryState) -> bool {
         self.expiry.record(slot, state.deadline);
-        if state.flags.has(EntryFlags::PINNED) || state.flags.set(EntryFlags::TRACKED, true) {
+        !state.flags.has(EntryFlags::PINNED) && !state.flags.set(EntryFlags::TRACKED, true)
+    }
+
+    pub(super) fn queue_loaded(&mut self, ticket: Ticket) {
+        push(&mut self.on_disk.small, ticket);
+    }
+
+    /// Registers and queues an entry that was written.
+    pub(super) fn admit(&mut self, slot: Slot, entries: &mut SlotEntries, position: usize) {
+        if !self.register(slot, entries.state_mut(position)) {
             return;
         }
-        let flags = state.flags;
+        let flags = entries.states()[position].flags;
         let was_evicted = self.ghosts.take(xxh3_64(entries.name_at(position).key));
         let queues = self.queues_for(flags);
         let queue = if was_evicted { &mut queues.main } else { &mut queues.small };
-        queue.push_back(entries.ticket(slot, position));
+        push(queue, entries.ticket(slot, position));
     }
 
     /// Prefers the kind of entry that has more than half of what is scarce.
@@ -152,13 +160,13 @@ impl EvictionPolicy {
             }
             return false;
         }
-        self.queues_for(state.flags).main.push_back(ticket);
+        push(&mut self.queues_for(state.flags).main, ticket);
         true
     }
 
     pub(super) fn purge(&mut self, cache: &Cache, steps: usize) {
         for queue in [&mut self.on_disk.small, &mut self.on_disk.main, &mut self.memory_only.small, &mut self.memory_only.main] {
-            purge(queue, cache, steps, |ticket| *ticket);
+            purge(queue, cache, steps);
         }
     }
 }

@@ -8,7 +8,7 @@ use isochrone_ident::Slot;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
 
-use super::{CacheKeeper, purge};
+use super::{CacheKeeper, purge, push};
 use crate::Driver;
 use crate::eventual::cache::Cache;
 use crate::eventual::cache::entries::{EntryFlags, SlotEntries, Ticket};
@@ -18,7 +18,7 @@ use crate::log::checkpoint::StorageFailure;
 /// The period of background flushes.
 const PERIOD: Duration = Duration::from_millis(50);
 /// An entry is flushed once it has not been written for this many periods.
-const IDLE_PERIODS: u32 = 20;
+const IDLE_PERIODS: usize = 20;
 const FLUSHES_PER_PERIOD: usize = 2_000;
 /// With more writes than this in a period, most flushed values would soon be written again. Fewer are flushed until the load falls.
 const BUSY_WRITES: usize = 500;
@@ -30,9 +30,10 @@ const SYNC_PERIOD: Duration = Duration::from_secs(1);
 
 /// The dirty entries, oldest first.
 pub(super) struct FlushQueue {
-    /// Each with the period in which it was queued.
-    tickets: VecDeque<(Ticket, u32)>,
-    period: u32,
+    tickets: VecDeque<Ticket>,
+    /// How many were queued in each of the latest periods, this one first, and the sum of those.
+    queued: [usize; IDLE_PERIODS],
+    young: usize,
     next_period_at: Option<Instant>,
     /// The direct writes in this period.
     pub(super) recent_writes: usize,
@@ -46,7 +47,8 @@ impl FlushQueue {
     pub(super) fn new(driver: Driver) -> Self {
         Self {
             tickets: VecDeque::new(),
-            period: 0,
+            queued: [0; IDLE_PERIODS],
+            young: 0,
             next_period_at: None,
             recent_writes: 0,
             is_closing: false,
@@ -57,7 +59,9 @@ impl FlushQueue {
     }
 
     pub(super) fn push(&mut self, ticket: Ticket) {
-        self.tickets.push_back((ticket, self.period));
+        push(&mut self.tickets, ticket);
+        self.queued[0] += 1;
+        self.young += 1;
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -65,7 +69,7 @@ impl FlushQueue {
     }
 
     pub(super) fn purge(&mut self, cache: &Cache, steps: usize) {
-        purge(&mut self.tickets, cache, steps, |(ticket, _)| *ticket);
+        purge(&mut self.tickets, cache, steps);
     }
 
     /// Starts the next period if that is due. Returns how many idle entries may be flushed now.
@@ -79,14 +83,13 @@ impl FlushQueue {
             return 0;
         }
         self.next_period_at = Some(now + PERIOD);
-        self.period = self.period.wrapping_add(1);
+        self.queued.rotate_right(1);
+        self.young -= std::mem::take(&mut self.queued[0]);
         if std::mem::take(&mut self.recent_writes) > BUSY_WRITES { BUSY_FLUSHES_PER_PERIOD } else { FLUSHES_PER_PERIOD }
     }
 
     fn pop(&mut self, is_urgent: bool) -> Option<Ticket> {
-        let period = self.period;
-        let is_due = |(_, queued): &mut (Ticket, u32)| is_urgent || period.wrapping_sub(*queued) >= IDLE_PERIODS;
-        self.tickets.pop_front_if(is_due).map(|(ticket, _)| ticket)
+        if is_urgent || self.tickets.len() > self.young { self.tickets.pop_front() } else { None }
     }
 }
 

@@ -1,18 +1,60 @@
 //! Rebuilds the cache's index from the heads in its files.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
+
+use isochrone_ident::Slot;
 
 use super::eviction::EvictionPolicy;
 use super::flush::FlushQueue;
-use super::{CacheKeeper, Evictions, STEPS_MIN};
+use super::{CacheKeeper, Evictions};
 use crate::eventual::cache::Cache;
-use crate::eventual::cache::block::{BlockPosition, BlockRecord, FileId, read_heads};
+use crate::eventual::cache::block::{BlockPosition, BlockRecord, EntryHead, FileId, Location, read_heads};
 use crate::eventual::cache::directory::CacheDirectory;
+use crate::eventual::cache::entries::Ticket;
 use crate::eventual::cache::files::CacheFiles;
 use crate::eventual::cache::policies::CachePolicies;
 use crate::eventual::layers::RowLayers;
+use crate::eventual::memory::BorrowedName;
 use crate::{Medium, OpenError, StoreOptions};
+
+/// A batch ends at either size.
+const BATCH_RECORDS: usize = 1 << 17;
+const BATCH_NAME_BYTES: usize = 8 << 20;
+
+/// The live records of several blocks.
+#[derive(Default)]
+struct LoadBatch {
+    records: Vec<LoadedRecord>,
+    names: Vec<u8>,
+}
+
+struct LoadedRecord {
+    slot: Slot,
+    /// Ranges of [`LoadBatch::names`].
+    ns: Range<usize>,
+    key: Range<usize>,
+    kind: u8,
+    head: EntryHead,
+    location: Location,
+}
+
+impl LoadBatch {
+    fn push(&mut self, record: &BlockRecord<'_>) {
+        let BlockRecord { slot, name, head, location } = *record;
+        let [ns, key] = [name.ns, name.key].map(|part| {
+            self.names.extend_from_slice(part);
+            self.names.len() - part.len()..self.names.len()
+        });
+        self.records.push(LoadedRecord { slot, ns, key, kind: name.kind, head, location });
+    }
+
+    fn get(&self, index: usize) -> BlockRecord<'_> {
+        let LoadedRecord { slot, ref ns, ref key, kind, head, location } = self.records[index];
+        BlockRecord { slot, name: BorrowedName { ns: &self.names[ns.clone()], kind, key: &self.names[key.clone()] }, head, location }
+    }
+}
 
 impl CacheKeeper {
     /// Loads the live records into `cache`, oldest first, and deletes the files that have none. Records that are missing or damaged are
@@ -54,7 +96,6 @@ impl CacheKeeper {
             keeper.cache.meters.cache_damaged.increment(lost);
             keeper.cache.losses.record_unknown();
         }
-        keeper.writes = 0;
         keeper.cache.borrow_memory();
         Ok(keeper)
     }
@@ -65,34 +106,50 @@ impl CacheKeeper {
         self.files.add(id, Arc::clone(&file));
         let mut at = BlockPosition::start_of(id);
         let mut buffer = Vec::new();
+        let mut batch = LoadBatch::default();
         let length = file.len()?;
         while u64::from(at.offset) < length
             && let Ok((records, next)) = read_heads(&*file, self.files.salt(), at, &mut buffer)
         {
             self.files.add_block(records.iter().map(|record| record.location), next);
-            records.iter().for_each(|record| self.load_record(record));
-            // The budgets may have been lowered since the last run.
-            self.evict((options.wall)(), STEPS_MIN + records.len(), &mut Evictions::default());
+            records.iter().filter(|record| self.files.live.is_live(record.location)).for_each(|record| batch.push(record));
+            if batch.records.len() >= BATCH_RECORDS || batch.names.len() >= BATCH_NAME_BYTES {
+                self.load_batch(&std::mem::take(&mut batch), options);
+            }
             at = next;
         }
+        self.load_batch(&batch, options);
         Ok(at)
     }
 
-    fn load_record(&mut self, record: &BlockRecord<'_>) {
-        if !self.files.live.is_live(record.location) {
-            return;
+    /// Inserts the records slot by slot, so that a slot's entries stay in the processor's cache. They are queued in the order of writing.
+    fn load_batch(&mut self, batch: &LoadBatch, options: &StoreOptions) {
+        let mut by_slot: Vec<(Slot, usize)> = batch.records.iter().map(|record| record.slot).zip(0..).collect();
+        by_slot.sort_unstable();
+        let mut tickets = vec![None; by_slot.len()];
+        for (_, index) in by_slot {
+            tickets[index] = self.load_record(&batch.get(index));
         }
-        let cache = Arc::clone(&self.cache);
-        let position = cache.edit(record.slot, |entries| {
+        tickets.into_iter().flatten().for_each(|ticket| self.eviction.queue_loaded(ticket));
+        // The budgets may have been lowered since the last run.
+        self.evict((options.wall)(), 2 * batch.records.len(), &mut Evictions::default());
+    }
+
+    /// Returns the entry's ticket, unless it is pinned.
+    fn load_record(&mut self, record: &BlockRecord<'_>) -> Option<Ticket> {
+        let BlockRecord { slot, name, ref head, location } = *record;
+        if let Some(ns) = name.namespace() {
+            self.cache.namespaces.record_entry(&ns);
+        }
+        self.cache.edit(slot, |entries| {
             // A key has at most one live record.
-            let is_new = entries.position_of(record.name).is_none();
-            let position = is_new.then(|| entries.put_flushed(None, record.name, &record.head, record.location))??;
-            self.track(record.slot, entries, position);
-            Some(position)
-        });
-        match record.name.namespace().filter(|_| position.is_some()) {
-            Some(ns) => cache.namespaces.record_entry(&ns),
-            None => self.files.set_live(record.location, false),
-        }
+            let position = if entries.position_of(name).is_none() { entries.put_flushed(None, name, head, location) } else { None };
+            let Some(position) = position else {
+                self.files.set_live(location, false);
+                return None;
+            };
+            entries.apply_policy(position, self.policies.of(name.ns));
+            self.eviction.register(slot, entries.state_mut(position)).then(|| entries.ticket(slot, position))
+        })
     }
 }

@@ -148,10 +148,10 @@ impl CacheKeeper {
             return;
         }
         let ticket = entries.ticket(slot, position);
-        let state = entries.state_mut(position);
-        if let Some(outdated) = state.location.take() {
+        if let Some(outdated) = entries.replace_outdated(position, None) {
             self.files.set_live(outdated, false);
         }
+        let state = entries.state_mut(position);
         if !state.flags.has(EntryFlags::MEMORY_ONLY) && !state.flags.set(EntryFlags::QUEUED, true) {
             state.flags.set(EntryFlags::IDLE, true);
             self.flushes.push(ticket);
@@ -180,17 +180,24 @@ impl CacheKeeper {
     }
 }
 
+/// Appends a ticket. A full queue grows by an eighth, because a ring buffer comes to touch all of its memory.
+fn push(queue: &mut VecDeque<Ticket>, ticket: Ticket) {
+    if queue.len() == queue.capacity() {
+        queue.reserve_exact(queue.len() / 8 + STEPS_MIN);
+    }
+    queue.push_back(ticket);
+}
+
 /// Drops tickets of removed entries from a queue in which they are the majority. The other tickets keep their cyclic order.
-fn purge<T>(queue: &mut VecDeque<T>, cache: &Cache, steps: usize, ticket_of: impl Fn(&T) -> Ticket) {
+fn purge(queue: &mut VecDeque<Ticket>, cache: &Cache, steps: usize) {
     let count_max = 2 * cache.usage().keys as usize + STEPS_MIN;
     for _ in 0..steps {
         if queue.len() <= count_max {
             break;
         }
-        let Some(item) = queue.pop_front() else { break };
-        let ticket = ticket_of(&item);
+        let Some(ticket) = queue.pop_front() else { break };
         if cache.lock(ticket.slot).redeem(ticket).is_some() {
-            queue.push_back(item);
+            queue.push_back(ticket);
         }
     }
     if queue.len() < queue.capacity() / 4 {

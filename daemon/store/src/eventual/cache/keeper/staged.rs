@@ -68,7 +68,7 @@ impl CacheKeeper {
         let mut planned = Vec::new();
         for change in staged.values() {
             let entries = self.cache.lock(change.slot);
-            let outdated = entries.position_of(change.name()).and_then(|position| entries.states()[position].location);
+            let outdated = entries.position_of(change.name()).and_then(|position| entries.location_at(position));
             drop(entries);
             planned.extend(outdated.map(|location| (location, false)));
             if let Some(record) = change.record_to_write(&self.policies) {
@@ -132,7 +132,7 @@ impl CacheKeeper {
         let name = change.name();
         let held = entries.position_of(name);
         let is_overwritten = entries.intact(name).is_some_and(|position| Some(entries.version_at(position)) != change.base);
-        if let Some(outdated) = held.and_then(|position| entries.state_mut(position).location.take()) {
+        if let Some(outdated) = held.and_then(|position| entries.location_at(position)) {
             self.files.set_live(outdated, false);
         }
         if let Some((_, location)) = change.written {
@@ -144,7 +144,7 @@ impl CacheKeeper {
                 entries.put_dirty(held, name, &merged);
             }
             // The direct write is pending, and its registration kills this record.
-            entries.state_mut(position).location = change.written.map(|(_, location)| location);
+            entries.replace_outdated(position, change.written.map(|(_, location)| location));
             return;
         }
         let position = match &change.written {
@@ -164,7 +164,7 @@ impl CacheKeeper {
         let Some(position) = entries.position_of(change.name()) else { return };
         if Some(entries.version_at(position)) == change.base || !entries.has(position, EntryFlags::NEW) {
             self.remove_entry(entries, position);
-        } else if let Some(outdated) = entries.state_mut(position).location.take() {
+        } else if let Some(outdated) = entries.replace_outdated(position, None) {
             self.files.set_live(outdated, false);
         }
     }
