@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::support::{World, key, live, ns, placed, put_in_memory, read, relaxed, run_paused, slot_of, version};
-use isochrone_ident::{Hlc, Kind, NodeId, Version, WallMicros};
+use isochrone_ident::{Hlc, Kind, NodeId, Slot, Version, WallMicros};
 use isochrone_replica::{CollectionKind, Edit, EditStamp, Record, Sequence, State};
-use isochrone_store::{CachedWrite, Durability, Medium, Store, StoreOptions, WriteSet};
+use isochrone_store::{CachedWrite, Durability, Medium, Placed, Store, StoreOptions, WriteSet};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -390,4 +390,23 @@ fn r1_the_edits_of_a_redis_object_are_merged_whether_it_is_dirty_or_on_disk() {
             assert!(case.in_memory > 200);
         });
     }
+}
+
+#[test]
+fn e11_values_that_were_rewritten_are_flushed_at_the_full_rate_once_they_are_idle() {
+    run_paused(async {
+        let world = World::default();
+        let store = world.open_with(StoreOptions { memory_bytes_max: 64 << 20, ..world.options() });
+        for hlc in [1, 2] {
+            for number in 0..60_000 {
+                let spread = Placed { slot: Slot::of_hash(number), ..placed("cache", &format!("k{number}"), live(hlc, "v")) };
+                let set = WriteSet { durability: Durability::Relaxed, ..WriteSet::of(vec![spread]) };
+                store.commit_in_memory(set, || Box::new(|_| ())).expect("there is room");
+            }
+            sleep(Duration::from_millis(20)).await;
+        }
+        // A second to become due, a second to prove idle, and a second and a half at 40,000 a second.
+        sleep(Duration::from_millis(3_700)).await;
+        assert_eq!(store.stats().unwritten_bytes, 0);
+    });
 }

@@ -23,6 +23,8 @@ const FLUSHES_PER_PERIOD: usize = 2_000;
 /// With more writes than this in a period, most flushed values would soon be written again. Fewer are flushed until the load falls.
 const BUSY_WRITES: usize = 500;
 const BUSY_FLUSHES_PER_PERIOD: usize = 20;
+/// A period examines this many tickets for each flush that it may make, because those of rewritten entries are only queued again.
+const STEPS_PER_FLUSH: usize = 10;
 /// The approximate maximum number of bytes that one commit flushes.
 const FLUSH_BYTES_MAX: u64 = 8 << 20;
 /// How often flushed values are synced.
@@ -104,16 +106,21 @@ impl CacheKeeper {
         self.flushes.next_period_at
     }
 
+    fn is_flush_urgent(&self) -> bool {
+        self.flushes.is_closing || self.cache.is_memory_low()
+    }
+
     /// Flushes idle entries. While memory is low, it examines up to `steps` entries of any age.
     pub(super) fn flush(&mut self, steps: usize) -> Result<(), StorageFailure> {
         let cache = Arc::clone(&self.cache);
         let has_work = !self.flushes.is_empty() || self.files.needs_sync(Stream::Background);
-        let idle_steps = self.flushes.advance(has_work);
+        let mut idle_flushes = self.flushes.advance(has_work);
         let written_max = self.files.written_bytes() + FLUSH_BYTES_MAX;
         let mut tickets = Vec::new();
-        for step in 0..steps.max(idle_steps) {
-            let is_urgent = self.flushes.is_closing || cache.is_memory_low();
-            if !is_urgent && step >= idle_steps || self.files.written_bytes() >= written_max {
+        let steps = if self.is_flush_urgent() { steps } else { 0 };
+        for _ in 0..steps.max(STEPS_PER_FLUSH * idle_flushes) {
+            let is_urgent = self.is_flush_urgent();
+            if !is_urgent && idle_flushes == 0 || self.files.written_bytes() >= written_max {
                 break;
             }
             let Some(ticket) = self.flushes.pop(is_urgent) else { break };
@@ -125,6 +132,7 @@ impl CacheKeeper {
                 continue;
             }
             flags.set(EntryFlags::QUEUED, false);
+            idle_flushes = idle_flushes.saturating_sub(1);
             if !flags.has(EntryFlags::COMMITTED) && self.add_to_block(ticket.slot, &entries, position) {
                 tickets.push(ticket);
             }
