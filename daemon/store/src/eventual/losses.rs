@@ -43,7 +43,8 @@ impl SlotLosses {
 
     /// Loads what [`Self::saved`] returned, or else assumes losses up to `fallback`. Returns whether it was valid.
     pub(crate) fn restore(&self, saved: Option<&[u8]>, fallback: Hlc) -> bool {
-        let saved = saved.filter(|_| !self.has_unknown.swap(false, Ordering::AcqRel));
+        let had_unknown = self.has_unknown.swap(false, Ordering::AcqRel);
+        let saved = if had_unknown { None } else { saved };
         let times: Vec<Hlc> = saved.and_then(|bytes| postcard::from_bytes(bytes).ok()).unwrap_or_default();
         for slot in Slot::all() {
             self.record(slot, times.get(slot.index()).copied().unwrap_or(fallback));

@@ -181,6 +181,21 @@ fn c1_a_damaged_head_makes_a_clean_shutdown_count_as_a_crash() {
 }
 
 #[test]
+fn c1_a_shutdown_is_clean_again_after_a_crash_that_damaged_a_file() {
+    run_paused(async {
+        let world = World::default();
+        let store = world.open();
+        store.commit(durably("a key to be damaged", live(1, "v"))).await.expect("commits");
+        world.disk.crash(1);
+        assert_eq!(world.disk.corrupt(b"a key to be damaged"), 1);
+        let store = world.open();
+        assert_eq!(store.restore_losses(Hlc(9)).await, Ok(false));
+        store.close().await;
+        assert_eq!(world.open().restore_losses(Hlc(10)).await, Ok(true));
+    });
+}
+
+#[test]
 fn e11_a_full_disk_stops_no_reads_and_loses_no_dirty_value() {
     run_paused(async {
         let world = World::default();
