@@ -303,7 +303,9 @@ impl EventualCommitter {
         let result = self.keeper.maintain(WallMicros((self.shared.wall)().0.saturating_sub(skew_micros)), &mut evicted).await;
         self.notify_observer(&evicted.expired);
         self.notify_observer(&evicted.others);
-        if let Some((_, observer)) = expiry_observer.filter(|_| !evicted.expired.is_empty()) {
+        if !evicted.expired.is_empty()
+            && let Some((_, observer)) = expiry_observer
+        {
             observer(&evicted.expired);
         }
         if self.keeper.needs_frame() {
@@ -317,7 +319,9 @@ impl EventualCommitter {
     }
 
     fn notify_observer(&self, changed: &[Changed]) {
-        if let Some(observer) = self.shared.observer.get().filter(|_| !changed.is_empty()) {
+        if !changed.is_empty()
+            && let Some(observer) = self.shared.observer.get()
+        {
             observer(changed);
         }
     }

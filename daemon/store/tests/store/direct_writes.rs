@@ -199,7 +199,8 @@ fn e11_flushes_slow_down_under_heavy_writes_and_catch_up_afterwards() {
         assert_eq!((store.stats().unwritten_bytes, store.stats().evictable_keys), (0, 6_001));
         flushed
     }
-    let (light, heavy) = (run_paused(flushed_beside(10)), run_paused(flushed_beside(200)));
+    let light = run_paused(flushed_beside(10));
+    let heavy = run_paused(flushed_beside(200));
     assert!(heavy > 0 && heavy * 3 < light, "{heavy} bytes were flushed under heavy load, and {light} under light load");
 }
 

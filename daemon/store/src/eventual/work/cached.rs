@@ -76,7 +76,7 @@ impl CommitWork<'_> {
                 self.stage(Some(record), None);
             }
         }
-        self.fronts.migrated = last.filter(|_| self.ledger.evictable_keys > 0);
+        self.fronts.migrated = if self.ledger.evictable_keys > 0 { last } else { None };
         Ok(())
     }
 }

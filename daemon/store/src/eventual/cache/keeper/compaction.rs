@@ -30,7 +30,9 @@ impl CacheKeeper {
         let mut bytes_left = STEP_BYTES + GARBAGE_SHARE_MIN * written;
         let mut buffer = Vec::new();
         self.compaction = self.compaction.or_else(|| self.choose_file());
-        while let Some(at) = self.compaction.filter(|_| bytes_left > 0) {
+        while bytes_left > 0
+            && let Some(at) = self.compaction
+        {
             let next = self.compact_block(at, &mut buffer).inspect_err(|_| self.compaction = None)?;
             bytes_left = bytes_left.saturating_sub(next.map_or(0, |next| u64::from(next.offset - at.offset)));
             self.compaction = next.or_else(|| self.choose_file());

@@ -68,7 +68,9 @@ impl CacheKeeper {
         let policies = Arc::new(CachePolicies::read(layers).map_err(|error| medium.refused(&error.to_string()))?);
         cache.policies.store(Arc::clone(&policies));
         let wanted = files.live.files();
-        present.iter().filter(|id| !wanted.contains(id)).for_each(|id| files.delete(*id));
+        for id in present.iter().filter(|id| !wanted.contains(id)) {
+            files.delete(*id);
+        }
         let mut keeper = Self {
             cache,
             files,
