@@ -124,9 +124,13 @@ pub fn cut_off(cluster: &Cluster, name: &str, is_cut: bool) -> Result<(), Failur
 /// # Errors
 /// Fails if the daemon rejects the file.
 pub fn apply(region: &Region, text: &str) -> Result<(), Failure> {
+    apply_at(region.admin, text)
+}
+
+pub(crate) fn apply_at(admin: SocketAddr, text: &str) -> Result<(), Failure> {
     let path = "/v1/admin/apply";
     let request = http_client::with_body("POST", path, "Content-Type: application/toml\r\n", text.as_bytes());
-    document(region.admin, &request, path).map(drop)
+    document(admin, &request, path).map(drop)
 }
 
 /// Waits until every daemon's replication backlog is empty. Returns how long that took.

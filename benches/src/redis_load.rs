@@ -28,6 +28,11 @@ pub(crate) struct Server {
 impl Server {
     /// Starts a daemon in which database 0 is `cache` and database 1 is `data`. `store` is the contents of its `[store]` table.
     pub(crate) fn isochrone(setup: &Setup, dir: &Path, store: &str) -> Result<Self, Failure> {
+        Self::isochrone_with(setup, dir, store, None)
+    }
+
+    /// The same, with a cluster file.
+    pub(crate) fn isochrone_with(setup: &Setup, dir: &Path, store: &str, cluster_file: Option<&str>) -> Result<Self, Failure> {
         let address = free_address();
         let tables = format!("\n[redis]\nlisten = \"{address}\"\nbuiltin_databases = true\n\n[store]\n{store}\n");
         let spec = DaemonSpec::with(setup, dir, &tables)?;
@@ -40,6 +45,9 @@ impl Server {
             std::thread::sleep(Duration::from_millis(100));
         }
         probe()?;
+        if let Some(text) = cluster_file {
+            crate::admin::apply_at(spec.admin, text)?;
+        }
         Ok(Self { process, address, data: spec.data })
     }
 

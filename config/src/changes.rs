@@ -130,7 +130,7 @@ pub fn diff(old: &ClusterSpec, new: &ClusterSpec) -> Vec<Change> {
             None => changes.push(Change::NamespaceAdded(namespace.clone())),
             Some(before) => namespace_changes(&mut changes, before, namespace),
         }
-        for ((field, from), (_, to)) in cache_fields(old, &namespace.name).into_iter().zip(cache_fields(new, &namespace.name)) {
+        for ((field, from), (_, to)) in other_fields(old, &namespace.name).into_iter().zip(other_fields(new, &namespace.name)) {
             if from != to && old.namespace(&namespace.name).is_some() {
                 changes.push(Change::NamespaceChanged { name: namespace.name.clone(), field, from, to });
             }
@@ -176,9 +176,16 @@ fn fields(spec: &NamespaceSpec) -> [(&'static str, String); 7] {
     ]
 }
 
-fn cache_fields(spec: &ClusterSpec, name: &Namespace) -> [(&'static str, String); 2] {
-    let settings = spec.cache_settings(name);
-    [("evict", if settings.evicts_only_expiring { "expiring" } else { "all" }.to_owned()), ("disk", (!settings.is_memory_only).to_string())]
+/// The settings that are not part of [`NamespaceSpec`].
+fn other_fields(spec: &ClusterSpec, name: &Namespace) -> [(&'static str, String); 4] {
+    let cache = spec.cache_settings(name);
+    let replication = spec.replication(name);
+    [
+        ("evict", if cache.evicts_only_expiring { "expiring" } else { "all" }.to_owned()),
+        ("disk", (!cache.is_memory_only).to_string()),
+        ("replicate", if replication.sends_only_keys { "keys" } else { "values" }.to_owned()),
+        ("compress", (!replication.is_uncompressed).to_string()),
+    ]
 }
 
 fn token_changes(changes: &mut Vec<Change>, old: &ClusterSpec, new: &ClusterSpec) {

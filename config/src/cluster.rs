@@ -107,6 +107,16 @@ pub struct CacheSettings {
     pub is_memory_only: bool,
 }
 
+/// What a namespace's writes send to other regions.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NamespaceReplication {
+    /// `replicate = "keys"`: a value goes only to the regions that use its key.
+    pub sends_only_keys: bool,
+    /// `compress = false`: batches with its writes are not compressed.
+    pub is_uncompressed: bool,
+}
+
 /// The maximum number of replicas of a key.
 pub const REPLICAS_MAX: u8 = 7;
 
@@ -172,6 +182,8 @@ struct RawNamespace {
     kind: Option<Retention>,
     evict: Option<String>,
     disk: Option<bool>,
+    replicate: Option<String>,
+    compress: Option<bool>,
     replicas: u8,
     ttl_default: Option<Span>,
     ttl_max: Option<Span>,
@@ -207,6 +219,7 @@ pub struct ClusterSpec {
     namespaces: BTreeMap<Namespace, NamespaceSpec>,
     /// The namespaces whose tables have one of these settings.
     cache_settings: BTreeMap<Namespace, CacheSettings>,
+    replication: BTreeMap<Namespace, NamespaceReplication>,
     removed_namespaces: Option<BTreeSet<Namespace>>,
     /// Bearer tokens that every daemon accepts.
     pub tokens: Vec<Token>,
@@ -245,6 +258,7 @@ impl Default for ClusterSpec {
             cluster: None,
             namespaces: built_in.collect(),
             cache_settings: BTreeMap::new(),
+            replication: BTreeMap::new(),
             removed_namespaces: None,
             tokens: Vec::new(),
             sites: SiteList::default(),
@@ -260,6 +274,12 @@ impl ClusterSpec {
     #[must_use]
     pub fn cache_settings(&self, name: &Namespace) -> CacheSettings {
         self.cache_settings.get(name).copied().unwrap_or_default()
+    }
+
+    /// Returns what a namespace's writes send to other regions.
+    #[must_use]
+    pub fn replication(&self, name: &Namespace) -> NamespaceReplication {
+        self.replication.get(name).copied().unwrap_or_default()
     }
 
     /// Parses a cluster file's text as the council stores it. `file_name` is used in errors. An empty text gives
@@ -458,10 +478,15 @@ fn namespace_rules(written: &RawNamespace) -> Vec<(&'static str, String)> {
     if written.mode == Mode::Strong && written.kind == Some(Retention::Evictable) {
         violations.push(("kind", "strong keys are never evicted: remove kind, or use mode \"eventual\"".to_owned()));
     }
-    for (field, is_set) in [("evict", written.evict.is_some()), ("disk", written.disk.is_some())] {
+    for (field, is_set) in
+        [("evict", written.evict.is_some()), ("disk", written.disk.is_some()), ("replicate", written.replicate.is_some())]
+    {
         if is_set && written.retention() != Retention::Evictable {
             violations.push((field, "applies only to an evictable namespace: remove it, or set kind = \"evictable\"".to_owned()));
         }
+    }
+    if written.mode == Mode::Strong && written.compress.is_some() {
+        violations.push(("compress", "strong writes are never compressed: remove this setting, or use mode \"eventual\"".to_owned()));
     }
     if written.mode == Mode::Strong && written.set_members.is_some() {
         violations.push(("set_members", "a strong namespace holds no sets: remove this setting, or use mode \"eventual\"".to_owned()));
@@ -498,6 +523,11 @@ fn build_spec(written: RawCluster) -> ClusterSpec {
             let evicts_only_expiring = namespace.evict.as_deref() == Some("expiring");
             let settings = CacheSettings { evicts_only_expiring, is_memory_only: namespace.disk == Some(false) };
             spec.cache_settings.insert(namespace.name.clone(), settings);
+        }
+        if namespace.replicate.is_some() || namespace.compress.is_some() {
+            let sends_only_keys = namespace.replicate.as_deref() == Some("keys");
+            let replication = NamespaceReplication { sends_only_keys, is_uncompressed: namespace.compress == Some(false) };
+            spec.replication.insert(namespace.name.clone(), replication);
         }
         let RawNamespace { name, mode, replicas, ttl_default, ttl_max, value_bytes, max_staleness, set_members, .. } = namespace;
         spec.namespaces.insert(

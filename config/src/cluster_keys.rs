@@ -123,6 +123,21 @@ static NAMESPACE: &[KeySpec] = &[
     )
     .example("false"),
     KeySpec::new(
+        "replicate",
+        Kind::Choice(&["values", "keys"]),
+        "What a write to an evictable namespace sends to other regions. With \"keys\", a string of more than 128 bytes goes only to the \
+         regions that hold its key, and the others get the key and the version. Each region then fills its own cache. Defaults to \
+         \"values\".",
+    )
+    .example("keys"),
+    KeySpec::new(
+        "compress",
+        Kind::Bool,
+        "Whether the writes of an eventual namespace may be compressed on their way to other regions. Turn it off if values hold secrets, \
+         and an attacker can both choose other values and observe the size of the traffic. Defaults to true.",
+    )
+    .example("false"),
+    KeySpec::new(
         "replicas",
         Kind::Integer { min: 1, max: 7 },
         "The number of daemons that store each key. They are in different regions if there are enough regions. Three replicas survive the \

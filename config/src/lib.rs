@@ -89,7 +89,7 @@ pub use access::{AccessMethod, AccessSpec, BasicSpec, ClientCertificateSpec, Cor
 pub use acme::{AcmeSpec, CaSpec, ChallengeKind, DnsSpec, SiteAcmeSpec};
 pub use acme_keys::CertificateSettings;
 pub use changes::{Change, diff};
-pub use cluster::{CacheSettings, ClusterSpec, JwtToken, Mode, NamespaceSpec, REPLICAS_MAX, RESERVED, Retention};
+pub use cluster::{CacheSettings, ClusterSpec, JwtToken, Mode, NamespaceReplication, NamespaceSpec, REPLICAS_MAX, RESERVED, Retention};
 pub use cluster_keys::CLUSTER;
 pub use deprecated::{Keeping, OriginSpec, RouteExtensions, RouteSpec, RuleMatch, RuleSpec, SharedSite, SiteSpec};
 pub use hidden_origins::{hide_origins, reveal_origins, stored_text};

@@ -99,10 +99,12 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'isochrone_store_cache_pinned_ratio{instance="healthy"}', values: 0.5+0x40}
-      - {series: 'isochrone_store_cache_pinned_ratio{instance="failing"}', values: 0.9+0x40}
+      - {series: 'isochrone_namespace_fullness_ratio{instance="healthy", ns="cache"}', values: 1+0x40}
+      - {series: 'isochrone_namespace_rejects_when_full{instance="healthy", ns="cache"}', values: 0+0x40}
+      - {series: 'isochrone_namespace_fullness_ratio{instance="failing", ns="data"}', values: 0.9+0x40}
+      - {series: 'isochrone_namespace_rejects_when_full{instance="failing", ns="data"}', values: 1+0x40}
     promql_expr_test:
-      - expr: count by (instance) (ALERTS{alertname="IsochroneCacheNearlyPinned", alertstate="firing"})
+      - expr: count by (instance) (ALERTS{alertname="IsochroneNamespaceNearlyFull", alertstate="firing"})
         eval_time: 30m
         exp_samples: [{labels: '{instance="failing"}', value: 1}]
 

@@ -69,13 +69,15 @@ groups:
           summary: This clock differs from that of every peer by more than 100 ms.
           description: Fix time synchronisation. Writes are rejected at 500 ms of skew.
 
-      - alert: IsochroneCacheNearlyPinned
-        expr: isochrone_store_cache_pinned_ratio > 0.8
+      - alert: IsochroneNamespaceNearlyFull
+        expr: isochrone_namespace_fullness_ratio > 0.8 and isochrone_namespace_rejects_when_full == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Keys without a TTL are filling a cache that may not evict them, and such writes will soon be rejected.
-          description: Delete those keys or give them a TTL, or raise store.evictable_bytes and store.memory_bytes.
+          summary: The budget of namespace {{ $labels.ns }} is nearly used up, and writes will soon be rejected.
+          description: >-
+            isochrone_namespace_bytes shows which namespace takes it. Delete keys, or raise store.disk_bytes.
+            In a cache, give keys a TTL, or raise store.evictable_bytes and store.memory_bytes.
 
       - alert: IsochroneStoreFull
         expr: |

@@ -35,6 +35,8 @@ pub struct NetFaults {
     /// The largest packet that each directed link carries, in bytes.
     bytes_max: Vec<usize>,
     packets: u64,
+    /// The bytes that were sent on each directed link.
+    sent_bytes: Vec<u64>,
     /// The connection ids that hosts have chosen in handshakes.
     connection_ids: BTreeSet<Vec<u8>>,
 }
@@ -52,6 +54,7 @@ impl NetFaults {
             lost_ppm: vec![0; links],
             bytes_max: vec![usize::MAX; links],
             packets: 0,
+            sent_bytes: vec![0; links],
             connection_ids: BTreeSet::new(),
         }
     }
@@ -60,6 +63,12 @@ impl NetFaults {
     #[must_use]
     pub const fn packets(&self) -> u64 {
         self.packets
+    }
+
+    /// The bytes that were sent on a directed link, including lost ones.
+    #[must_use]
+    pub fn sent_bytes(&self, from: usize, to: usize) -> u64 {
+        self.sent_bytes[from * self.nodes + to]
     }
 
     /// Adds or removes one partition of a directed link.
@@ -88,6 +97,7 @@ impl NetFaults {
     fn passes(&mut self, from: usize, to: usize, bytes: usize) -> bool {
         self.packets += 1;
         let link = from * self.nodes + to;
+        self.sent_bytes[link] += bytes as u64;
         let lost = self.rng.random_range(0..1_000_000) < self.lost_ppm[link];
         self.cut[link] == 0 && bytes <= self.bytes_max[link] && !lost
     }

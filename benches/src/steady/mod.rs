@@ -10,6 +10,7 @@ mod hit_ratio;
 mod idle_keys;
 mod report;
 mod small_changes;
+mod traffic;
 mod writes;
 
 use std::path::{Path, PathBuf};
@@ -31,7 +32,7 @@ const MIB: u64 = 1 << 20;
 #[derive(Debug, Clone, clap::Args)]
 pub struct SteadyArgs {
     /// The parts to run.
-    #[arg(long, value_delimiter = ',', default_value = "rate,hit-ratio,disk,idle,expire,hash,beyond-memory")]
+    #[arg(long, value_delimiter = ',', default_value = "rate,hit-ratio,disk,idle,expire,hash,traffic,beyond-memory")]
     pub only: Vec<Part>,
     /// Rounds of each rate. The median is reported.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
@@ -65,6 +66,8 @@ pub enum Part {
     Expire,
     /// A durable write to a large hash.
     Hash,
+    /// What fills send to other regions.
+    Traffic,
     /// Reads of ten times more data than memory, beside memcached's extstore.
     BeyondMemory,
 }
@@ -83,6 +86,7 @@ pub fn run(setup: &Setup, args: &SteadyArgs) -> Result<(), Failure> {
         Part::Idle => idle_keys::measure(setup, args, &mut report),
         Part::Expire => small_changes::expire(setup, &mut report),
         Part::Hash => small_changes::hash(setup, args, &mut report),
+        Part::Traffic => traffic::measure(setup, &mut report),
         Part::BeyondMemory => beyond_memory::measure(setup, args, &mut report),
     });
     println!("{}", report.table);
@@ -92,6 +96,11 @@ pub fn run(setup: &Setup, args: &SteadyArgs) -> Result<(), Failure> {
 /// A value that Redis' LZF does not shrink, and that `redis-benchmark` accepts as an argument.
 fn noise(bytes: u64) -> String {
     Alphanumeric.sample_string(&mut SmallRng::seed_from_u64(bytes), bytes as usize)
+}
+
+/// A cluster file with a setting for the namespace `cache`.
+fn cache_with(setting: &str) -> String {
+    format!("[[namespace]]\nname = \"cache\"\nmode = \"eventual\"\n{setting}\n")
 }
 
 fn redis_cache(dir: &Path, sync: Sync, budget_bytes: u64) -> Result<Server, Failure> {

@@ -3,16 +3,16 @@
 //! Each is measured on a small key and on a large one. The cost is independent of the size if the large one costs at most twice as much.
 //! Commands are pipelined, so that they share syncs. For durable keys, Redis has `appendfsync always`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use redis::Cmd;
 
 use super::client::{Client, Database};
 use super::report::{Report, Target};
+use super::traffic::{ReplicatedRedis, sent_by_daemons, sent_to_replicas};
 use super::writes::written_when_quiet;
 use super::{SteadyArgs, noise};
 use crate::Failure;
-use crate::admin::{await_drained, sent_bytes};
 use crate::cluster::Cluster;
 use crate::redis_load::{Load, RANDOM, Server, compare};
 use crate::resp::Sync;
@@ -24,7 +24,6 @@ const DISK_BYTES: u64 = 20_000;
 const REPLICATED_BYTES: u64 = 1500;
 const FIELDS: [u64; 2] = [100, 10_000];
 const HASH_WRITES: u64 = 10_000;
-const REPLICATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Long enough for a write to become stable, so that the next one is sent without it.
 const SETTLE_PAUSE: Duration = Duration::from_secs(5);
 
@@ -85,42 +84,23 @@ pub(super) fn expire(setup: &Setup, report: &mut Report) -> Result<(), Failure> 
     expire_between_regions(setup, report)
 }
 
-/// The daemons' figure is that of UDP datagrams, with acknowledgements and gossip. Redis' is that of its replication streams.
 fn expire_between_regions(setup: &Setup, report: &mut Report) -> Result<(), Failure> {
     let cluster = Cluster::start_stable(setup)?;
     let mut ours = Client::open(cluster.region(0).redis.ok_or("`dev` reported no Redis listener")?, Database::Cache)?;
-    let scratches = [setup.scratch()?, setup.scratch()?, setup.scratch()?];
-    let primary = Server::redis(scratches[0].path(), Sync::Never, &["--repl-diskless-sync-delay", "0"])?;
-    let port = primary.address.port().to_string();
-    let replica = |index: usize| Server::redis(scratches[index].path(), Sync::Never, &["--replicaof", "127.0.0.1", &port]);
-    let _replicas = [replica(1)?, replica(2)?];
-    let mut theirs = Client::open(primary.address, Database::Cache)?;
+    let mut replicated = ReplicatedRedis::start(setup)?;
     let mut sent = |value_bytes| -> Result<[f64; 2], Failure> {
-        let by_daemons = |_: &mut Client| {
-            await_drained(&cluster, REPLICATION_TIMEOUT)?;
-            sent_bytes(&cluster)
-        };
+        let by_daemons = |_: &mut Client| sent_by_daemons(&cluster);
         ours.run_all(sessions(value_bytes))?;
         std::thread::sleep(SETTLE_PAUSE);
         Ok([
             cost_of_each(&mut ours, std::iter::empty(), expires(value_bytes), by_daemons)?,
-            cost_of_each(&mut theirs, sessions(value_bytes), expires(value_bytes), sent_to_replicas)?,
+            cost_of_each(&mut replicated.client, sessions(value_bytes), expires(value_bytes), sent_to_replicas)?,
         ])
     };
     let labels =
         [format!("bytes sent to two regions for EXPIRE of a session of {SMALL_BYTES} bytes"), format!("of {REPLICATED_BYTES} bytes")];
     add_by_size(report, labels, [sent(SMALL_BYTES)?, sent(REPLICATED_BYTES)?]);
     Ok(())
-}
-
-fn sent_to_replicas(primary: &mut Client) -> Result<u64, Failure> {
-    let deadline = Instant::now() + REPLICATION_TIMEOUT;
-    while primary.query::<u64>(redis::cmd("WAIT").arg(2).arg(1000))? < 2 {
-        if Instant::now() > deadline {
-            return Err("Redis' replicas have not caught up".into());
-        }
-    }
-    primary.info("total_net_repl_output_bytes")
 }
 
 pub(super) fn hash(setup: &Setup, args: &SteadyArgs, report: &mut Report) -> Result<(), Failure> {

@@ -1,6 +1,7 @@
 //! Writes to a full cache.
 //!
-//! For the rate, nearly every key is new, so that each write evicts another. The daemon has its default memory.
+//! For the rate, nearly every key is new, so that each write evicts another. The daemon has its default memory. Without a disk,
+//! it has enough memory for the whole cache, and Redis has no append-only file.
 //!
 //! For the disk traffic, the daemon's memory is the size of the cache, so that part of the values must go to disk. Keys are drawn from
 //! twice as many as the budget has values, so that writes both replace and evict. The figure is that of the fourth turnover.
@@ -8,7 +9,7 @@
 use std::time::{Duration, Instant};
 
 use super::report::{Report, Target};
-use super::{MIB, SteadyArgs, TURNOVERS, isochrone_cache, noise, redis_cache};
+use super::{MIB, SteadyArgs, TURNOVERS, cache_with, isochrone_cache, noise, redis_cache};
 use crate::Failure;
 use crate::process::{disk_bytes, file_traffic};
 use crate::redis_load::{Load, RANDOM, Server, compare};
@@ -32,20 +33,29 @@ fn sets(server: &Server, value_bytes: u64, range: u64, pipeline: u64, requests: 
 }
 
 pub(super) fn rate(setup: &Setup, args: &SteadyArgs, report: &mut Report) -> Result<(), Failure> {
-    let scratch = setup.scratch()?;
     let budget = args.budget_mib * MIB;
-    let dir = scratch.path();
-    let servers = [isochrone_cache(setup, dir, budget, DEFAULT_MEMORY_BYTES)?, redis_cache(dir, Sync::EverySecond, budget)?];
-    let turnover = budget / RATE_VALUE_BYTES;
-    let loads = |pipeline, requests| servers.each_ref().map(|server| sets(server, RATE_VALUE_BYTES, 1000 * turnover, pipeline, requests));
-    for load in loads(PIPELINE, TURNOVERS * turnover) {
-        load.run(dir)?;
-    }
-    for (pipeline, requests) in [(1, turnover), (PIPELINE, 2 * turnover)] {
-        let samples = compare(&loads(pipeline, requests), args.rounds, dir)?;
-        let label = format!("SETs of 1 KB per second into a full cache of {} MiB, pipeline {pipeline}", args.budget_mib);
-        report.add(label, samples.map(|sample| sample.per_second), Target::AtLeast(samples[1].per_second));
-        report.add("the server's CPU time for each, in us", samples.map(|sample| sample.cpu_micros), Target::None);
+    for has_disk in [true, false] {
+        let scratch = setup.scratch()?;
+        let dir = scratch.path();
+        let servers = if has_disk {
+            [isochrone_cache(setup, dir, budget, DEFAULT_MEMORY_BYTES)?, redis_cache(dir, Sync::EverySecond, budget)?]
+        } else {
+            let store = format!("evictable_bytes = \"{}MiB\"\nmemory_bytes = \"{}MiB\"", args.budget_mib, 3 * args.budget_mib);
+            [Server::isochrone_with(setup, dir, &store, Some(&cache_with("disk = false")))?, redis_cache(dir, Sync::Never, budget)?]
+        };
+        let (setting, ratio_min) = if has_disk { ("", 1.0) } else { (" without a disk", 0.9) };
+        let turnover = budget / RATE_VALUE_BYTES;
+        let loads =
+            |pipeline, requests| servers.each_ref().map(|server| sets(server, RATE_VALUE_BYTES, 1000 * turnover, pipeline, requests));
+        for load in loads(PIPELINE, TURNOVERS * turnover) {
+            load.run(dir)?;
+        }
+        for (pipeline, requests) in [(1, turnover), (PIPELINE, 2 * turnover)] {
+            let samples = compare(&loads(pipeline, requests), args.rounds, dir)?;
+            let label = format!("SETs of 1 KB per second into a full cache of {} MiB{setting}, pipeline {pipeline}", args.budget_mib);
+            report.add(label, samples.map(|sample| sample.per_second), Target::AtLeast(ratio_min * samples[1].per_second));
+            report.add("the server's CPU time for each, in us", samples.map(|sample| sample.cpu_micros), Target::None);
+        }
     }
     Ok(())
 }

@@ -13,7 +13,8 @@
 //! | 5 | 0.4.0 |
 //! | 6 | builds of 0.5.0 without upstreams in rules |
 //! | 7 | builds of 0.5.0 without `evict` and `disk` in namespaces |
-//! | 8 | 0.5.0 |
+//! | 8 | builds of 0.5.0 without `replicate` and `compress` in namespaces |
+//! | 9 | 0.5.0 |
 //!
 //! To add a setting or a preset after a release, raise `FILE_LEVEL` and list the name under the new level. Check other new values in
 //! `value_requirement`.
@@ -31,7 +32,7 @@ use crate::strict::join;
 use crate::token::Token;
 use crate::value::Row;
 
-const FILE_LEVEL: u32 = 8;
+const FILE_LEVEL: u32 = 9;
 
 /// Names separated by spaces, by the level that introduced them.
 type NamesByLevel = [&'static str; FILE_LEVEL as usize + 1];
@@ -64,10 +65,21 @@ const SETTINGS: NamesByLevel = [
     "cache.lock_timeout cache.max_variants esi.strict esi.max_includes",
     "match.cookie_value match.query_value match.scheme cache.ignore_vary key.client_ip request.body_bytes respond_body log",
     "",
+    "",
 ];
 
-const PRESETS: NamesByLevel =
-    ["wordpress drupal magento shopware typo3 symfony api-platform", "", "nextjs django rails laravel", "", "", "", "", "mediawiki", ""];
+const PRESETS: NamesByLevel = [
+    "wordpress drupal magento shopware typo3 symfony api-platform",
+    "",
+    "nextjs django rails laravel",
+    "",
+    "",
+    "",
+    "",
+    "mediawiki",
+    "",
+    "",
+];
 
 /// The most origins, and rules of one origin, at level 0.
 const LEVEL_0_TABLES_MAX: usize = 1024;
@@ -98,6 +110,7 @@ impl ClusterSpec {
             needs((self.sites.0.len() > LEVEL_0_TABLES_MAX).into(), || format!("more than {LEVEL_0_TABLES_MAX} origins")),
             highest(self.services.0.fields.keys().map(|key| needs(service_level(key), || format!("the setting `{key}`")))),
             self.cache_settings.keys().next().and_then(|name| needs(8, || format!("`evict` or `disk` (namespace {name})"))),
+            self.replication.keys().next().and_then(|name| needs(9, || format!("`replicate` or `compress` (namespace {name})"))),
             needs(self.tokens.iter().any(Token::is_monitor).into(), || "the right `monitor`".to_owned()),
         ])
         .map(|needed| (needed.level, needed.feature))

@@ -241,3 +241,18 @@ fn only_an_evictable_namespace_chooses_what_it_evicts_and_whether_it_uses_the_di
     let problems = ClusterSpec::parse(&format!("{PROFILES}{settings}"), "cluster.toml").expect_err("it is durable");
     assert_eq!(problems.to_string().matches("applies only to an evictable namespace").count(), 2, "{problems}");
 }
+
+#[test]
+fn only_an_evictable_namespace_replicates_keys_and_any_eventual_one_turns_compression_off() {
+    let settings = "replicate = \"keys\"\ncompress = false\n";
+    let text = format!("[[namespace]]\nname = \"cache\"\nmode = \"eventual\"\n{settings}");
+    let reported: Vec<String> = diff(&parse(""), &parse(&text)).iter().map(ToString::to_string).collect();
+    assert_eq!(reported, ["~ namespace cache: replicate values -> keys", "~ namespace cache: compress true -> false"]);
+    assert_eq!(parse(&text).required_level(&text).map(|(level, _)| level), Some(9));
+    let problems = |mode: &str| {
+        let text = format!("[[namespace]]\nname = \"other\"\nmode = \"{mode}\"\n{settings}");
+        ClusterSpec::parse(&text, "cluster.toml").expect_err("it is durable").to_string()
+    };
+    assert!(problems("eventual").contains("applies only to an evictable namespace") && !problems("eventual").contains("compressed"));
+    assert!(problems("strong").contains("never compressed"));
+}

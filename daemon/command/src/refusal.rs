@@ -104,9 +104,9 @@ pub enum Refusal {
         retry_after: Duration,
     },
     /// 507: the storage for durable data is used up (rule E11). Reads continue.
-    #[error("the store is full: {detail}; delete keys, raise `store.disk_bytes`, or use an evictable namespace")]
+    #[error("the store is full: {detail}")]
     StoreFull {
-        /// Which limit was reached, and its size.
+        /// Which limit was reached, and what to do.
         detail: Cow<'static, str>,
     },
     /// 503: no replica that could serve the request was reachable.

@@ -123,6 +123,7 @@ enum AdminTarget {
     Emulation,
     Replication,
     Strong,
+    Namespaces,
     Upgrade,
     Repair,
     Backup,
@@ -172,6 +173,7 @@ static ROUTES: &[AdminRoute] = &[
     AdminRoute(AdminTarget::Upgrade, "admin_upgrade", "/v1/admin/upgrade", false, GET),
     AdminRoute(AdminTarget::Upgrade, "admin_upgrade", "/v1/admin/upgrade/finish", false, POST),
     AdminRoute(AdminTarget::Strong, "admin_strong", "/v1/admin/strong", false, GET),
+    AdminRoute(AdminTarget::Namespaces, "admin_namespaces", "/v1/admin/namespaces", false, GET),
     AdminRoute(AdminTarget::Repair, "admin_repair", "/v1/admin/repair", false, POST),
     AdminRoute(AdminTarget::Backup, "admin_backup", "/v1/admin/backup", false, POST),
     AdminRoute(AdminTarget::Sites, "admin_sites", "/v1/admin/sites", false, GET),
@@ -327,7 +329,10 @@ impl Admin {
         let operator = &self.0.operator;
         match target {
             AdminTarget::Page => Ok(self.page()),
-            AdminTarget::Metrics => Ok(whole("text/plain; version=0.0.4; charset=utf-8", Bytes::from((self.0.metrics)()))),
+            AdminTarget::Metrics => {
+                crate::namespaces::update_metrics(&operator.namespaces());
+                Ok(whole("text/plain; version=0.0.4; charset=utf-8", Bytes::from((self.0.metrics)())))
+            }
             AdminTarget::Live => Ok(self.live()),
             AdminTarget::Ready => Ok(self.ready(query.boolean("verbose")?)),
             AdminTarget::Health => self.0.survey.health(query),
@@ -356,6 +361,7 @@ impl Admin {
             AdminTarget::Replication => json(&access.replication(operator.replication()?).with_concerns()),
             AdminTarget::Upgrade => Err(ApiProblem::method_not_allowed("POST")),
             AdminTarget::Strong => json(&operator.strong()?.with_concerns()),
+            AdminTarget::Namespaces => json(&serde_json::json!({ "namespaces": operator.namespaces() })),
             AdminTarget::Backup => Err(ApiProblem::method_not_allowed("POST")),
             AdminTarget::Certificates => self.certificate_report().await,
             AdminTarget::Sites => {

@@ -102,6 +102,7 @@ mod json;
 mod limits;
 mod listener;
 mod meter;
+mod namespaces;
 mod openapi;
 mod operator;
 mod outgoing_budget;
@@ -151,6 +152,7 @@ pub use json::object as json_object;
 pub use limits::EdgeLimits;
 pub use listener::{AdminListener, ClientListener, ListenerOptions};
 pub use meter::{ConnectionMeter, describe, refused};
+pub use namespaces::NamespaceUsage;
 pub use operator::{
     Applied, ApplyRequest, Check, CouncilView, HealthLevel, HealthSummary, KeyPlacement, MemberView, Operator, OperatorRefusal,
     PlacementSummary, Reloaded, ReplicaView, ReplicationView, RoundTripsView, Status, StoreView,

@@ -16,6 +16,7 @@ const STATUSES: [u16; 31] = [
 
 /// Describes this crate's metrics. Call it once, after the recorder is installed.
 pub fn describe() {
+    crate::namespaces::describe();
     describe_counter!("isochrone_http_requests_total", "Requests served, by route, method and status");
     describe_histogram!(
         "isochrone_http_request_seconds",

@@ -353,6 +353,11 @@ pub trait Operator: Send + Sync + 'static {
         Box::pin(std::future::ready(Err(OperatorRefusal::NotBuilt("finishing an upgrade".to_owned()))))
     }
 
+    /// Reports the usage of each namespace.
+    fn namespaces(&self) -> Vec<crate::NamespaceUsage> {
+        Vec::new()
+    }
+
     /// Reports on strong keys.
     ///
     /// # Errors

@@ -23,6 +23,7 @@ use crate::cluster::clock::SteadyClock;
 use crate::cluster::home_state::HomeState;
 use crate::cluster::identity::StoredIdentity;
 use crate::cluster::local::LocalNode;
+use crate::cluster::lookups::NamespaceLookups;
 use crate::cluster::sessions::SessionTokens;
 use crate::cluster::slot_locks::SlotLocks;
 use crate::cluster::stamp::WriteStamps;
@@ -32,6 +33,7 @@ use crate::cluster::watermarks::MemberWatermarks;
 use crate::components::NodeComponents;
 use crate::erasure::NamespaceEraser;
 use crate::eventual::actors::OwnActors;
+use crate::eventual::announcements::Announcements;
 use crate::eventual::cluster_watermarks::WatermarkExchange;
 use crate::eventual::copies::ReadCopies;
 use crate::eventual::idle_streams::IdleStreams;
@@ -115,18 +117,19 @@ pub(crate) fn assemble(
         stamps: WriteStamps::new(me.node, stored.incarnation, stored.last, options.clock), stop: watch::Sender::new(false),
         leaving: AtomicU64::new(departure.expects_removal().into()), is_removed: AtomicBool::new(false), cluster, me, options,
         is_out_of_cluster: Arc::clone(&rollbacks.is_out_of_cluster), environment,
-        allows_cache_rules: Arc::clone(&formats.allows_cache_rules), home: HomeState::new(),
+        format: Arc::clone(&formats.format), lookups: NamespaceLookups::default(), home: HomeState::new(),
         runtime: tokio::runtime::Handle::current(), mesh, council, clock, traffic, flushes);
     // An earlier run cannot have promised a watermark beyond its last timestamp.
     let watermarks = part!(MemberWatermarks uses local; owns horizon: Mutex::new(Horizon::default()), heard_from_all: AtomicU64::new(0),
         stable_through: AtomicU64::new(0), settled: AtomicU64::new(0), promised: AtomicU64::new(stored.last.0), delivered: AtomicU64::new(stored.promised.0),
         verified_through: AtomicU64::new(progress.verified_through().0), heard: watch::Sender::new(()), requested: Mutex::default());
     let sessions = part!(SessionTokens uses local, watermarks);
-    let operations = part!(OperationLog uses local, watermarks, store; owns delivery: Mutex::new(delivery),
+    let announcements = Arc::new(Announcements::new());
+    let operations = part!(OperationLog uses local, watermarks, announcements, store; owns delivery: Mutex::new(delivery),
         head: watch::Sender::new(head), acknowledged: watch::Sender::new(()), refusals_of_peers: Mutex::new(BTreeMap::new()),
         idle: IdleStreams::default());
     let watermark_exchange = part!(WatermarkExchange uses local, watermarks, operations; owns reports: Mutex::default());
-    let states = part!(StateExchange uses local, watermarks, store; owns admission: tokio::sync::RwLock::new(()),
+    let states = part!(StateExchange uses local, watermarks, announcements, store; owns admission: tokio::sync::RwLock::new(()),
         edits: SlotLocks::default());
     let reads = part!(ReadPath uses local, watermarks, sessions, operations, states, store; owns copies);
     let writes = part!(WritePath uses local, watermarks, sessions, operations, states, reads, store; owns

@@ -26,18 +26,24 @@ impl Backend for Node {
         if self.components.local.is_out_of_cluster() {
             return FastRead::Ask;
         }
-        self.components.reads.try_read_fast(ns, key, level, session)
+        let read = self.components.reads.try_read_fast(ns, key, level, session);
+        if let FastRead::Answer(served) = &read {
+            self.components.local.lookups.count(ns, served.object.is_some());
+        }
+        read
     }
 
     fn read(&self, command: ReadCommand) -> BoxFuture<'_, Result<Served, Refusal>> {
         Box::pin(async move {
             self.check_is_in_cluster()?;
             let view = self.components.local.view.load_full();
-            match view.namespace(&command.ns) {
-                None => Err(Refusal::NoSuchNamespace(command.ns)),
-                Some(spec) if spec.mode == Mode::Strong => self.components.strong_path.read_strong(spec, command).await,
-                Some(spec) => self.components.reads.read(&view, spec, command).await,
-            }
+            let Some(spec) = view.namespace(&command.ns) else { return Err(Refusal::NoSuchNamespace(command.ns)) };
+            let served = match spec.mode {
+                Mode::Strong => self.components.strong_path.read_strong(spec, command).await?,
+                Mode::Eventual => self.components.reads.read(&view, spec, command).await?,
+            };
+            self.components.local.lookups.count(&spec.name, served.object.is_some());
+            Ok(served)
         })
     }
 

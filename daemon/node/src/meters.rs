@@ -32,6 +32,9 @@ pub fn describe() {
     describe_gauge!("isochrone_backup_stale_after_seconds", Unit::Seconds, "Age from which the last backup is stale; 0 for never");
     describe_counter!("isochrone_node_refused_total", "Writes rejected before they had any effect, by reason");
     describe_counter!("isochrone_node_feed_sent_entries_total", "Records sent to replicas");
+    describe_counter!("isochrone_node_feed_compression_saved_bytes_total", Unit::Bytes, "Bytes that compression kept from being sent");
+    describe_counter!("isochrone_node_feed_announced_values_total", "Values of which a replica got only the key and the version (rule C8)");
+    describe_counter!("isochrone_node_feed_fetched_values_total", "Announced values that were fetched to replace an older one (rule C8)");
     describe_counter!(
         "isochrone_node_feed_refused_total",
         "Replication batches from peers that were rejected, by reason; the peer keeps them"

@@ -347,6 +347,8 @@ pub enum Mutation {
     ReadPastSilentHome,
     /// C2: after a start with a fast clock, revalidation waits for the peers' writes up to the present.
     AwaitPresent,
+    /// C8: a region that is known to hold a key gets only a stub too.
+    AnnounceToHolders,
 }
 
 impl NodeOptions {

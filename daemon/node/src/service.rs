@@ -91,7 +91,7 @@ impl Service for PeerRouter {
                 wire::COUNT => components.reads.serve_count(&body, deadline).await,
                 wire::FETCH => components.slot_fetcher.serve_fetch(&body),
                 wire::FILLED => components.slot_fetcher.serve_fetched_slots(&body),
-                wire::PULL => components.states.serve_pull(&body),
+                wire::PULL => components.states.serve_pull(from, &body),
                 wire::READ_REPAIR => components.reads.serve_read_repair(&body).await,
                 wire::COMPARE => components.anti_entropy.serve_compare(from, &body).await,
                 wire::STRONG => components.strong_path.serve_strong(from, &body),
@@ -170,7 +170,7 @@ impl NodeComponents {
                 self.reads.serve_read(from, &ask.with(body), Instant::now() + self.local.options.read_deadline).await.ok()?
             }
             (wire::FETCH, body) => self.slot_fetcher.serve_fetch(&ask.with(body)).ok()?,
-            (wire::PULL, body) => self.states.serve_pull(&ask.with(body)).ok()?,
+            (wire::PULL, body) => self.states.serve_pull(from, &ask.with(body)).ok()?,
             _ => return None,
         };
         for piece in pieces(&response).collect::<Vec<_>>().into_iter().chain([Bytes::new()]) {

@@ -44,6 +44,7 @@ mod double_write;
 mod frontier;
 mod horizon;
 mod object;
+mod parts;
 mod record;
 mod session;
 mod typed;
@@ -78,7 +79,8 @@ pub mod internal {
     pub use crate::object::deletion::{Received, delete, is_removal, sets_deadline};
     pub use crate::object::edit::edit;
     pub use crate::object::loss::{
-        Loss, disown, disownable_through, oldest_write, stub, stub_of, stub_through, without_contents, without_lives_through,
+        Loss, announcement, disown, disownable_through, oldest_write, stub, stub_of, stub_through, without_contents, without_lives_through,
     };
+    pub use crate::parts::{STRING_PART, add_part, head_of, is_large, memory_bytes, part_count, string_of, visit_parts_not_in};
     pub use crate::typed::expiry::{extend_open_lives, has_several_lives, without_lives};
 }

@@ -56,6 +56,27 @@ pub(crate) enum StoredState<'a> {
         #[serde(borrow, serialize_with = "cow_as_bytes")]
         state: Cow<'a, [u8]>,
     },
+    /// A large durable record, whose contents are rows of the `parts` table. Since cluster format 6.
+    Split {
+        expires_at: Option<WallMicros>,
+        /// The approximate size of the whole state.
+        value_bytes: u64,
+        /// The encoded [`StoredState`] of the record without its parts.
+        #[serde(serialize_with = "as_bytes")]
+        head: &'a [u8],
+        parts: StoredParts,
+    },
+}
+
+/// Identifies the rows that hold a record's parts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StoredParts {
+    /// Their keys start with this number.
+    pub(crate) id: u64,
+    /// What they count against the budget.
+    pub(crate) cost: u64,
+    /// The wrapping sum of their hashes. It is their checksum.
+    pub(crate) sum: u128,
 }
 
 fn as_bytes<S: Serializer>(value: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
@@ -106,7 +127,7 @@ impl<'a> StoredRecord<'a> {
         Ok(Self { causes: Some(causes), ..stored })
     }
 
-    /// Converts to a [`Record`], copying the value out of the database page.
+    /// Converts to a [`Record`], copying the value out of the database page. A split record needs [`load`](crate::eventual::parts::load).
     pub(crate) fn to_record(&self) -> Result<Record, CorruptBytes> {
         let state = match &self.state {
             StoredState::Live { expires_at, content_type, value } => State::Live(Live {
@@ -116,6 +137,7 @@ impl<'a> StoredRecord<'a> {
             }),
             StoredState::Tombstone => State::Tombstone,
             StoredState::Typed { state, .. } => State::Typed(postcard::from_bytes::<Typed>(state).map(Arc::new).map_err(|_| CorruptBytes)?),
+            StoredState::Split { .. } => return Err(CorruptBytes),
         };
         Ok(Record { version: self.version, state, causes: self.causes.clone() })
     }
@@ -126,9 +148,10 @@ impl<'a> StoredRecord<'a> {
 
     pub(crate) fn expires_at(&self) -> Option<WallMicros> {
         match &self.state {
-            StoredState::Live { expires_at, .. } => *expires_at,
+            StoredState::Live { expires_at, .. } | StoredState::Typed { expires_at, .. } | StoredState::Split { expires_at, .. } => {
+                *expires_at
+            }
             StoredState::Tombstone => None,
-            StoredState::Typed { expires_at, .. } => *expires_at,
         }
     }
 
@@ -137,7 +160,12 @@ impl<'a> StoredRecord<'a> {
             StoredState::Live { value, .. } => value.len() as u64,
             StoredState::Tombstone => 0,
             StoredState::Typed { state, .. } => state.len() as u64,
+            StoredState::Split { value_bytes, .. } => *value_bytes,
         }
+    }
+
+    pub(crate) const fn parts(&self) -> Option<StoredParts> {
+        if let StoredState::Split { parts, .. } = self.state { Some(parts) } else { None }
     }
 }
 
@@ -185,6 +213,18 @@ pub(crate) fn fingerprint(key: DigestKey, row: &[u8], sealed: &[u8]) -> Option<F
     }
     let (is_evictable, state) = body.split_first()?;
     (*is_evictable == 0).then(|| Fingerprint::of(key, row.get(SLOT_BYTES..).unwrap_or_default(), state))
+}
+
+/// Like [`fingerprint`], for a record that is stored as the split record `stored`.
+///
+/// A plain value has the same fingerprint however it is stored. Of any other state, the head and the sum of the parts are hashed, so that
+/// a small change costs little. A replica that stored such a state whole splits it when anti-entropy sends it again.
+pub(crate) fn split_fingerprint(key: DigestKey, row: &[u8], stored: &StoredRecord<'_>, record: &Record) -> Fingerprint {
+    let state = match (&stored.state, &record.state) {
+        (StoredState::Split { head, parts, .. }, State::Typed(_)) => encode(&(record.version, head, parts.sum)),
+        _ => encode(&(record.version, StoredRecord::of(record, None).state)),
+    };
+    Fingerprint::of(key, row.get(SLOT_BYTES..).unwrap_or_default(), &state)
 }
 
 /// Extracts the slot from a record's row key.

@@ -1,9 +1,10 @@
 //! Plumbing for the node. It is unsupported, and may change in any release.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros};
+use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros, lock};
 use isochrone_replica::Record;
 
 use crate::eventual::cache::SweepFilter;
@@ -11,7 +12,19 @@ pub use crate::eventual::cache::{CachePolicy, cache_directory};
 use crate::eventual::job::CommitJob;
 use crate::eventual::losses::LOSSES;
 use crate::eventual::memory::BorrowedName;
+use crate::eventual::parts;
 use crate::{Observer, Page, Placed, ReadError, Store, WriteError, WriteSet};
+
+/// What the namespaces take of a store's budgets.
+#[derive(Debug, Clone)]
+pub struct StoreUsage {
+    /// The bytes that each counts against its budget. Durable ones are missing until the digests are ready.
+    pub bytes: BTreeMap<Namespace, u64>,
+    /// The entries of each that were evicted before their deadline, since the start.
+    pub evictions: BTreeMap<Namespace, u64>,
+    /// The share of the cache that is in use.
+    pub cache_fullness: f64,
+}
 
 /// What replication needs from a store that evicts and fills up.
 pub trait ReplicaStore {
@@ -38,6 +51,9 @@ pub trait ReplicaStore {
     /// is true. Once it is allowed by this call or used by a write, the evictable keys in the tables are migrated.
     fn allow_cache_files(&self, is_allowed: bool);
 
+    /// Sets whether a large record may be stored in parts, which releases before cluster format 6 cannot read. The default is true.
+    fn allow_split_records(&self, is_allowed: bool);
+
     /// Sets the policies of evictable namespaces. The next commit applies and stores them.
     fn set_cache_policies(&self, policies: Vec<(Namespace, CachePolicy)>);
 
@@ -60,6 +76,12 @@ pub trait ReplicaStore {
     /// Stores each write's record without merging, if the store still has the record that comes with it. Returns the number replaced.
     fn replace(&self, records: Vec<(Placed, Record)>) -> impl Future<Output = Result<u64, WriteError>> + Send;
 
+    /// Sums up each namespace, for which it visits every slot.
+    fn usage(&self) -> StoreUsage;
+
+    /// The share that the cache's keys which may not be evicted take of what they may.
+    fn pinned_usage(&self) -> f64;
+
     /// The budget of durable data and the operation log.
     fn durable_bytes_max(&self) -> u64;
 
@@ -70,7 +92,7 @@ pub trait ReplicaStore {
 impl ReplicaStore for Store {
     fn peek(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<Option<Record>, ReadError> {
         let name = BorrowedName::new(ns, kind, key);
-        self.find(slot, (ns, kind, key), || self.shared.cache.peek(slot, name)?.into_record(), |stored| stored.to_record())
+        self.find(slot, (ns, kind, key), || self.shared.cache.peek(slot, name)?.into_record(), parts::load)
     }
 
     fn scan_for_sweep(
@@ -94,6 +116,10 @@ impl ReplicaStore for Store {
     fn allow_cache_files(&self, is_allowed: bool) {
         self.shared.may_cache.store(is_allowed, Ordering::Release);
         self.shared.wants_migration.store(is_allowed, Ordering::Release);
+    }
+
+    fn allow_split_records(&self, is_allowed: bool) {
+        self.shared.may_split.store(is_allowed, Ordering::Release);
     }
 
     fn set_cache_policies(&self, policies: Vec<(Namespace, CachePolicy)>) {
@@ -132,13 +158,30 @@ impl ReplicaStore for Store {
         self.submit(|reply| CommitJob::Replace { records, reply }).await
     }
 
+    fn usage(&self) -> StoreUsage {
+        let mut bytes = BTreeMap::new();
+        let has_digests = self.digests_ready();
+        for slot in Slot::all() {
+            self.shared.cache.add_costs(slot, &mut bytes);
+            if has_digests {
+                self.shared.digests.add_costs(slot, &mut bytes);
+            }
+        }
+        StoreUsage { bytes, evictions: lock(&self.shared.evictions).clone(), cache_fullness: self.shared.cache.fullness() }
+    }
+
+    fn pinned_usage(&self) -> f64 {
+        self.shared.cache.pinned_fullness()
+    }
+
     fn durable_bytes_max(&self) -> u64 {
         self.durable_bytes_max
     }
 
     fn durable_usage(&self) -> f64 {
         let stats = self.stats();
-        (stats.bytes.saturating_sub(stats.evictable_bytes) + stats.log_bytes) as f64 / self.durable_bytes_max.max(1) as f64
+        (stats.bytes.saturating_sub(stats.evictable_bytes) + stats.log_bytes + stats.answers_bytes) as f64
+            / self.durable_bytes_max.max(1) as f64
     }
 }
 

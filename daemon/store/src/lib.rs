@@ -60,10 +60,11 @@
 //! |---|---|
 //! | `records` | slot, namespace, kind, key -> record. The kind is one byte, 0 for plain values |
 //! | `names` | namespace, kind, key -> slot, for listings |
+//! | `parts` | id, name -> a large record's string, or one of its elements (`eventual/parts.rs`) |
 //! | `log` | sequence number -> operation |
 //! | `evictable` | insertion number -> the record's row key. Empty once the evictable records have moved to the cache |
 //! | `answers`, `expiry` | stored responses, and their expiry order |
-//! | `facts` | name -> fact. Also the live bits of the cache files (`eventual/cache/liveness.rs`) |
+//! | `facts` | name -> fact. Also the live bits and touches of the cache files (`eventual/cache/liveness.rs`, `touch.rs`) |
 //! | `sums` | totals for each slot and for the store |
 //! | `meta` | the format version and the checkpoint mark |
 //!

@@ -36,6 +36,7 @@ struct DiskState {
     operations_left: Option<u64>,
     sync_latency: Duration,
     syncs: u64,
+    written_bytes: u64,
 }
 
 #[derive(Debug, Default, Clone)]
@@ -129,6 +130,12 @@ impl SimDisk {
     #[must_use]
     pub fn syncs(&self) -> u64 {
         self.lock().syncs
+    }
+
+    /// The bytes of all writes so far.
+    #[must_use]
+    pub fn written_bytes(&self) -> u64 {
+        self.lock().written_bytes
     }
 
     /// Flips a bit in the middle of every occurrence of `pattern`, synced or not. Returns the number of occurrences.
@@ -227,6 +234,7 @@ impl DiskState {
         {
             return Err(io::ErrorKind::StorageFull.into());
         }
+        self.written_bytes += data.len() as u64;
         let file = self.file(number)?;
         file.visible.write(offset, data);
         file.pending.push(UnsyncedChange::Write { offset, data: data.into() });

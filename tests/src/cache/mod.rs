@@ -62,6 +62,8 @@ struct Scale {
     /// The evictable budget of each daemon, by region.
     budgets: [u64; REGIONS],
     page_bytes: usize,
+    /// Whether every region gets every page, so that its hit ratio can be compared with the model's.
+    replicates_values: bool,
     /// The daemons' `replication.hint_age_max`.
     log_age: Duration,
     /// An evictable write may be lost with a daemon that crashes within this time.

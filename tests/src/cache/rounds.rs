@@ -55,7 +55,7 @@ impl<D: Deployment> Applications<'_, D> {
 
     pub(super) fn finish(self) -> Report {
         let Report { hits, model_hits, .. } = *self.report.borrow();
-        if 100 * hits < MODEL_PERCENT_MIN * model_hits {
+        if self.scale.replicates_values && 100 * hits < MODEL_PERCENT_MIN * model_hits {
             self.wrong(Wrong::ColdCache, format_args!("{hits} hits, where the model has {model_hits}"));
         }
         self.report.into_inner()

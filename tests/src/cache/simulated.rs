@@ -19,12 +19,21 @@ use crate::shared::lock;
 const LOG_AGE: Duration = Duration::from_secs(3);
 const ROUNDS: usize = 3;
 
+const KEYS_ONLY_FILE: &str = "[[namespace]]\nname = \"cache\"\nmode = \"eventual\"\nreplicate = \"keys\"\n\
+                              [[redis_database]]\nnumber = 0\nnamespace = \"cache\"\n\
+                              [[redis_database]]\nnumber = 1\nnamespace = \"data\"\n";
+
 /// Runs a seed, until the first round with a wrong result. Also returns the hash of all packets.
+///
+/// Of each 300 seeds, the second hundred has pages whose deadline is stored apart, and the third has `replicate = "keys"` too.
 #[must_use]
 pub fn run(seed: u64, mutation: Option<Mutation>) -> (Report, u64) {
+    let hundred = seed / 100 % 3;
+    let replicates_values = hundred < 2;
+    let page_kb = if hundred == 0 { 1 } else { 3 };
     let plan = Plan {
         shape: Some(Shape::of(REGIONS, 2, false, seed)),
-        cluster_file: CLUSTER_FILE,
+        cluster_file: if replicates_values { CLUSTER_FILE } else { KEYS_ONLY_FILE },
         mutation,
         tune: Some(|options| {
             options.hints.age_max = LOG_AGE;
@@ -32,14 +41,15 @@ pub fn run(seed: u64, mutation: Option<Mutation>) -> (Report, u64) {
         }),
         ..Plan::new(seed, Duration::from_secs(900))
     };
-    let mut budgets = [16 << 10, 48 << 10, 160 << 10];
+    let mut budgets = [16 << 10, 48 << 10, 160 << 10].map(|budget| page_kb as u64 * budget);
     budgets.rotate_left(seed as usize / FAULTS.len() % REGIONS);
     play(&plan, async move |scenario| {
         lock(&scenario.shared.budgets).extend((0..DAEMONS).map(|daemon| (daemon, (budgets[daemon % REGIONS], 16 << 20))));
         // A delete wins by time, so the clocks must differ by less than a write needs to arrive.
         lock(&scenario.shared.clocks).iter_mut().for_each(|clock| clock.offset_us /= 4);
         scenario.settle_with_slots().await;
-        let scale = Scale { budgets, page_bytes: 1000, log_age: LOG_AGE, loss_window: Duration::from_millis(150) };
+        let scale =
+            Scale { budgets, page_bytes: 1000 * page_kb, replicates_values, log_age: LOG_AGE, loss_window: Duration::from_millis(150) };
         let applications = Applications::new(&scenario, scale, seed);
         // Consecutive seeds begin with each fault in turn.
         let mut fault = FAULTS[seed as usize % FAULTS.len()];

@@ -25,6 +25,7 @@ const NAMES: [&str; REGIONS] = ["us-east", "eu-west", "ap-northeast"];
 const SCALE: Scale = Scale {
     budgets: [1 << 20, 3 << 19, 2 << 20],
     page_bytes: 16_000,
+    replicates_values: true,
     log_age: Duration::from_secs(10),
     loss_window: Duration::from_secs(1),
 };

@@ -88,12 +88,12 @@ fn a_new_cluster_has_nothing_to_finish() {
     let first = Daemon::ready(&authority, &Spec::new("us-east", 1));
     let second = Daemon::ready(&authority, &Spec::new("eu-west", 2).joining(&first));
     // Poll the metric, because a status request would itself tell the daemon the format.
-    until("the joining daemon learns the format by itself", || second.metric("isochrone_node_cluster_format") == 5.0);
+    until("the joining daemon learns the format by itself", || second.metric("isochrone_node_cluster_format") == 6.0);
     assert!(upgrade(&second, "status").1.starts_with("finished"));
 }
 
 #[test]
-fn the_write_ahead_log_holds_patches_only_after_the_finish() {
+fn a_large_set_is_stored_by_element_only_after_the_finish() {
     let daemon = on_first_release(&Authority::new());
     // Counts how often a member from the middle of a set appears in the file after many updates of the set.
     let copies = |set: &str| {

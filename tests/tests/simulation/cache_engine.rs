@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use isochrone_edge::Operator;
 use tests::redis::{CACHE, Connection, Reply};
 use tests::run::Plan;
 use tests::scenario::{Scenario, pause, play};
@@ -9,12 +10,12 @@ use tests::shared::lock;
 
 use crate::redis_scenarios::{DAEMONS, plan};
 
-async fn send_all(s: &Scenario, daemon: usize, commands: impl IntoIterator<Item = String>) -> Vec<Reply> {
+pub(super) async fn send_all(s: &Scenario, daemon: usize, commands: impl IntoIterator<Item = String>) -> Vec<Reply> {
     let commands = Vec::from_iter(commands);
     s.at(daemon, async move |node, _| Connection::open(&node).pipeline(CACHE, &commands).await).await
 }
 
-async fn send(s: &Scenario, daemon: usize, command: &str) -> Reply {
+pub(super) async fn send(s: &Scenario, daemon: usize, command: &str) -> Reply {
     send_all(s, daemon, [command.to_owned()]).await.remove(0)
 }
 
@@ -90,5 +91,33 @@ fn e11_a_namespace_that_evicts_only_expiring_keys_keeps_the_others_in_every_regi
         }
         assert!((35..60).contains(&rejected), "{rejected}");
         assert_eq!(send(&s, 0, "EXISTS tag pinned-0").await.to_string(), "2");
+    });
+}
+
+#[test]
+fn a_read_protects_a_key_from_eviction_an_inspection_does_not_and_both_are_counted() {
+    play(&plan(None), async |s| {
+        lock(&s.shared.budgets).extend((0..DAEMONS).map(|daemon| (daemon, (32 << 10, 16 << 20))));
+        s.settle_with_slots().await;
+        let value = "v".repeat(1_000);
+        send_all(&s, 0, ["read", "inspected"].map(|key| format!("SET {key} {value}"))).await;
+        for turn in 0..40 {
+            for (daemon, command) in [(0, "GET read"), (0, "EXISTS inspected"), (3, "TTL inspected"), (3, "TYPE inspected")] {
+                send(&s, daemon, command).await;
+            }
+            send_all(&s, 0, (0..5).map(|number| format!("SET entry-{turn}-{number} {value}"))).await;
+            pause(50).await;
+        }
+        assert_eq!(send(&s, 0, "GET read").await.to_string(), value);
+        assert_eq!(send(&s, 0, "GET inspected").await, Reply::Nil);
+        let mut lookups = [0, 0];
+        for daemon in [0, 3] {
+            let usage = s.at(daemon, async |node, _| node.namespaces()).await;
+            let cache = usage.iter().find(|usage| usage.name == "cache").expect("it is built in");
+            assert!(cache.evictions > 40 && cache.fullness > 0.9 && !cache.rejects_when_full, "{cache:?}");
+            assert!(cache.bytes.is_some_and(|bytes| (29 << 10..=32 << 10).contains(&bytes)), "{cache:?}");
+            lookups = [lookups[0] + cache.hits, lookups[1] + cache.misses];
+        }
+        assert!(lookups[0] > 41 && lookups[1] > 1 && lookups[0] + lookups[1] == 4 * 40 + 2, "{lookups:?}");
     });
 }

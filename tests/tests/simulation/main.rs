@@ -19,6 +19,7 @@ mod redis_scenarios;
 mod redis_workload;
 mod sparse_mesh;
 mod strong_watch;
+mod traffic;
 
 use std::time::Duration;
 

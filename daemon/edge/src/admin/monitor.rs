@@ -23,10 +23,10 @@ pub(super) enum Access {
 impl Access {
     /// Authorizes a request for a route that needs a token.
     pub(super) fn of(identity: &ClientIdentity, target: AdminTarget) -> Result<Self, ApiProblem> {
-        use AdminTarget::{Certificates, Daemons, Examine, Members, Replication, RoundTrips, Sites, Status, Strong};
+        use AdminTarget::{Certificates, Daemons, Examine, Members, Namespaces, Replication, RoundTrips, Sites, Status, Strong};
         // `Examine` is a POST because it measures disks and ports. It changes nothing, and its reports have no hot keys.
         let is_monitoring =
-            matches!(target, Status | Members | RoundTrips | Daemons | Examine | Replication | Strong | Sites | Certificates);
+            matches!(target, Status | Members | RoundTrips | Daemons | Examine | Replication | Strong | Namespaces | Sites | Certificates);
         if identity.may(Right::Admin, None) {
             Ok(Self::Full)
         } else if is_monitoring && identity.is_monitor() {

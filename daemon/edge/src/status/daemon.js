@@ -96,6 +96,20 @@ function showRoundTrips(matrix) {
   ]);
 }
 
+// The fullness from which a namespace that rejects writes is flagged, as in the Prometheus alert.
+const FULLNESS_MAX = .8;
+function showNamespaces(namespaces) {
+  fill("namespaces", namespaces.map(ns => {
+    const reads = ns.hits + ns.misses;
+    const fullness = percent(100 * Math.min(1, ns.fullness));
+    return row("namespaces", [
+      ns.name, ns.kind, count(ns.hits), count(ns.misses), reads ? percent(100 * ns.hits / reads) : "–",
+      ns.kind === "evictable" ? count(ns.evictions) : "–", ns.bytes == null ? "–" : size(ns.bytes),
+      ns.rejects_when_full && ns.fullness > FULLNESS_MAX ? tag(fullness, "warn") : fullness,
+    ]);
+  }));
+}
+
 const noReport = () => item(tag("unknown"), "", "The daemon did not return this report.");
 const concernItems = report => report.concerns.map(text => item(tag("warning", "warn"), "", text));
 function showReplication(r) {

@@ -58,6 +58,7 @@ function render() {
   showMembers(members, status);
   showReplication(latest.replication);
   showStrong(latest.strong);
+  showNamespaces(latest.usage?.namespaces ?? []);
   if (latest.sites) showSites(latest.sites, sites, range);
   if (survey) showSurvey(survey, status, range);
 }
@@ -88,8 +89,9 @@ async function refresh() {
     return showBanner("error " + response.status, "bad", (await response.json()).detail);
   }
   refreshSurvey();
-  const [status, replication, strong, sites] = await Promise.all([response.json(), ...["replication", "strong", "sites"].map(path => getOptional(path))]);
-  Object.assign(latest, { status, replication, strong, sites });
+  const reports = ["replication", "strong", "sites", "namespaces"].map(path => getOptional(path));
+  const [status, replication, strong, sites, usage] = await Promise.all([response.json(), ...reports]);
+  Object.assign(latest, { status, replication, strong, sites, usage });
   isStale = false;
   updatedAt = new Date().toLocaleTimeString();
   at("seen").textContent = `Last update ${updatedAt}.`;

@@ -137,6 +137,10 @@ impl Operator for Node {
         Ok(self.components.strong_path.strong_report())
     }
 
+    fn namespaces(&self) -> Vec<isochrone_edge::NamespaceUsage> {
+        self.components.operator.namespace_usage()
+    }
+
     fn replication(&self) -> Result<ReplicationReport, OperatorRefusal> {
         Ok(self.components.anti_entropy.replication_report())
     }

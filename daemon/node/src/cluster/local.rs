@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU32;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -69,8 +70,9 @@ pub(crate) struct LocalNode {
     /// Set permanently once this daemon knows that it is out of its cluster: it has left, was removed or retired, or its disk was rolled
     /// back.
     pub(crate) is_out_of_cluster: Arc<AtomicBool>,
-    /// Whether the cluster format allows the C rules.
-    pub(crate) allows_cache_rules: Arc<AtomicBool>,
+    /// The cluster format that may be written.
+    pub(crate) format: Arc<AtomicU32>,
+    pub(crate) lookups: super::lookups::NamespaceLookups,
     pub(crate) home: HomeState,
 }
 
@@ -87,7 +89,11 @@ impl LocalNode {
 
     /// Whether every member understands the messages and states of the C rules.
     pub(crate) fn has_cache_rules(&self) -> bool {
-        self.allows_cache_rules.load(Ordering::Acquire)
+        self.has_format(super::format::CACHE_RULES)
+    }
+
+    pub(crate) fn has_format(&self, format: u32) -> bool {
+        self.format.load(Ordering::Acquire) >= format
     }
 
     /// The same, unless a simulation has planted `bug`.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use isochrone_ident::{Hlc, NodeId, Slot, Version};
-use isochrone_replica::internal::{Loss, ObjectChanges, has_several_lives};
-use isochrone_replica::{Causes, Record, Sequence, is_object_version};
+use isochrone_replica::internal::{Loss, ObjectChanges, announcement, has_several_lives};
+use isochrone_replica::{Causes, Record, RedisObject, Sequence, is_object_version};
 use isochrone_store::internal::ReplicaStore;
 use isochrone_store::{Logged, RequestKey, Store};
 
@@ -20,6 +20,8 @@ use crate::wire::{AnsweredRequest, ItemBody, ReplicationItem};
 const LOG_PAGE: usize = 512;
 /// The number of large Redis objects for which a stream remembers what it has sent.
 const SENT_OBJECTS_MAX: usize = 1024;
+/// A larger Redis object is sent as its changes.
+const WHOLE_BYTES_MAX: usize = 256;
 /// A batch ends once the records that were read for it reach this size, even if their changes are small.
 const READ_BYTES_MAX: usize = 2 << 20;
 /// A write of this age was held up by an outage.
@@ -158,12 +160,25 @@ impl<'a> BatchBuilder<'a> {
             Some(delta) => ItemBody::Delta { version: last, delta, causes: record.causes },
             None => self.unsent_part(name, record, last),
         };
-        Ok([invalidation, Some(body)])
+        Ok([invalidation, Some(self.announced(slot, name, body))])
+    }
+
+    /// Replaces a whole value with its stub, if the peer's region is not known to use it (C8).
+    fn announced(&self, slot: Slot, name: &RecordName, body: ItemBody) -> ItemBody {
+        if let ItemBody::State(record) = &body
+            && self.log.announcements.withholds_value(&self.log.local, self.peer, slot, name)
+            && let Some(stub) = announcement(record)
+        {
+            metrics::counter!("isochrone_node_feed_announced_values_total").increment(1);
+            return ItemBody::State(stub);
+        }
+        body
     }
 
     /// Reduces a large Redis object to what has changed since this stream last sent it, or since the peer certainly had it (R1).
     fn unsent_part(&mut self, name: &RecordName, record: Record, logged: Version) -> ItemBody {
-        let Some(object) = record.as_object().filter(|object| !object.is_small()) else {
+        let is_large = |object: &&RedisObject| !object.is_small() || (object.bytes() > WHOLE_BYTES_MAX && self.log.local.has_cache_rules());
+        let Some(object) = record.as_object().filter(is_large) else {
             return ItemBody::State(record);
         };
         let me = self.log.local.id();

@@ -1,14 +1,16 @@
 //! Stores the items of a replication batch, and pulls the keys whose base is missing (E2, C1).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use isochrone_gossip::Traffic;
 use isochrone_ident::{Hlc, Kind, NodeId, Slot};
-use isochrone_replica::internal::{ObjectChanges, oldest_write, stub, stub_of};
+use isochrone_replica::internal::{ObjectChanges, oldest_write, string_of, stub, stub_of, stub_through};
 use isochrone_replica::{Applied, Delta, Record, Typed};
 use isochrone_store::internal::{ReplicaStore, frees, sets_deadline};
 use isochrone_store::{Placed, RequestKey, Write, WriteError, WriteSet};
 
+use super::announcements::is_announced;
 use super::merge::StateExchange;
 use super::pull::RecordName;
 use crate::cluster::clock::millis;
@@ -30,6 +32,9 @@ pub(super) enum Stored {
 
 struct BatchCommit<'a> {
     states: &'a StateExchange,
+    peer: NodeId,
+    /// Keys whose value a stub has replaced (C8).
+    to_fetch: Vec<RecordName>,
     /// The last delta of each key that lacks its base.
     gaps: BTreeMap<RecordName, Delta>,
     /// Keys that must go if they have contents from up to that time.
@@ -43,15 +48,22 @@ impl StateExchange {
     /// Commits a peer's batch. Fails on a namespace that this node does not know yet. The peer retries, and the council's decision arrives
     /// in the meantime.
     pub(super) async fn commit_batch(
-        &self,
+        self: &Arc<Self>,
         peer: NodeId,
         items: Vec<ReplicationItem>,
         answers: Vec<AnsweredRequest>,
     ) -> Result<Stored, BatchError> {
         let invalidated = self.invalidated_types(&items);
         self.drop_lost_lives(&invalidated).await.map_err(|reason| ("store", reason))?;
-        let mut commit =
-            BatchCommit { states: self, gaps: BTreeMap::new(), to_evict: Vec::new(), oldest: BTreeMap::new(), stored: Stored::All };
+        let mut commit = BatchCommit {
+            states: self,
+            peer,
+            to_fetch: Vec::new(),
+            gaps: BTreeMap::new(),
+            to_evict: Vec::new(),
+            oldest: BTreeMap::new(),
+            stored: Stored::All,
+        };
         let admitting = self.admission.read().await;
         let mut set = self.write_set(commit.plan(items).map_err(|reason| ("namespace", reason))?);
         // A peer's stored responses are kept no longer than this node's own.
@@ -64,8 +76,11 @@ impl StateExchange {
         for ((ns, _, key), _) in invalidated {
             self.store.record_loss(ClusterView::slot(&ns, key.as_bytes()), self.local.stamps.last());
         }
+        if !commit.to_fetch.is_empty() {
+            self.fetch_announced(peer, std::mem::take(&mut commit.to_fetch));
+        }
         if !commit.gaps.is_empty() && !self.local.options.has_planted_bug(Mutation::IgnoreGaps) {
-            commit.close_gaps(peer).await.map_err(|reason| ("gap", reason))?;
+            commit.close_gaps().await.map_err(|reason| ("gap", reason))?;
         }
         self.evict(&commit.to_evict).await.map_err(|reason| ("store", reason))?;
         Ok(commit.stored)
@@ -109,7 +124,14 @@ impl BatchCommit<'_> {
                         _ if kind != Kind::Value && !matches!(what, ItemBody::State(_)) => None,
                         _ => self.states.cached(slot, &ns, kind, &key),
                     };
-                    self.plan_evictable(slot, || (ns.clone(), kind, key.clone()), held.as_ref(), what)
+                    let write = self.plan_evictable(slot, || (ns.clone(), kind, key.clone()), held.as_ref(), what);
+                    if held.as_ref().and_then(string_of).is_some() && is_announced(&self.states.local, &view, &ns) {
+                        self.states.announcements.record_holder(self.peer, &ns, &key);
+                        if matches!(&write, Some(Write::Merge(record)) if stub_through(record).is_some()) {
+                            self.to_fetch.push((ns.clone(), kind, key.clone()));
+                        }
+                    }
+                    write
                 }
             };
             entries.extend(write.map(|write| Placed { slot, ns, kind, key, write, evictable }));
@@ -201,10 +223,10 @@ impl BatchCommit<'_> {
     }
 
     /// Pulls the whole states of the keys with a gap. The sender's state contains the delta and its base, unless it has lost the key.
-    async fn close_gaps(&mut self, peer: NodeId) -> Result<(), ExchangeError> {
+    async fn close_gaps(&mut self) -> Result<(), ExchangeError> {
         let gaps = std::mem::take(&mut self.gaps);
         metrics::counter!("isochrone_node_feed_gaps_total").increment(gaps.len() as u64);
-        let pulled = self.states.pull(peer, &Vec::from_iter(gaps.keys().cloned()), Traffic::Foreground).await?;
+        let pulled = self.states.pull(self.peer, &Vec::from_iter(gaps.keys().cloned()), Traffic::Foreground).await?;
         self.states.check_namespaces(&pulled.entries)?;
         self.states.observe_times(&pulled.entries)?;
         let mut records: BTreeMap<RecordName, Record> =

@@ -21,6 +21,7 @@ use crate::eventual::idle_streams::IdleStreams;
 pub(crate) struct OperationLog {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) watermarks: Arc<MemberWatermarks>,
+    pub(crate) announcements: Arc<super::announcements::Announcements>,
     pub(crate) delivery: Mutex<Delivery>,
     pub(crate) head: watch::Sender<Sequence>,
     /// Changes whenever a peer has acknowledged more of the log.

@@ -35,6 +35,7 @@ const PLENTIFUL_USAGE_MAX: f64 = 0.25;
 pub(crate) struct StateExchange {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) watermarks: Arc<MemberWatermarks>,
+    pub(crate) announcements: Arc<super::announcements::Announcements>,
     pub(crate) store: Store,
     /// Shared by commits of peers' writes, from their check against the losses until they are stored. Revalidation waits for them after it
     /// has recorded a loss, or it would miss a key that must go (C2).

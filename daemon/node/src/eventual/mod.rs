@@ -1,10 +1,12 @@
 //! Eventual namespaces: writes, replication, reads and repair.
 
 pub(crate) mod actors;
+pub(crate) mod announcements;
 mod batch_builder;
 mod batch_commit;
 mod change_order;
 pub(crate) mod cluster_watermarks;
+mod compression;
 pub(crate) mod copies;
 mod count;
 pub(crate) mod find;

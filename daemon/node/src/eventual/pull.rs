@@ -7,6 +7,7 @@ use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, lock};
 use isochrone_replica::Entry;
 
 use crate::cluster::view::ClusterView;
+use crate::eventual::announcements::is_announced;
 use crate::eventual::merge::StateExchange;
 use crate::wire::error::ExchangeError;
 use crate::wire::{self, PullRequest, PullResponse};
@@ -77,7 +78,7 @@ impl StateExchange {
     }
 
     /// Serves a request from [`Self::pull`]. Covers keys until the page is full, and at least one.
-    pub(crate) fn serve_pull(&self, body: &PeerBytes) -> Result<Bytes, ExchangeError> {
+    pub(crate) fn serve_pull(&self, from: NodeId, body: &PeerBytes) -> Result<Bytes, ExchangeError> {
         let request: PullRequest = wire::read(body)?;
         // Read before the store, so that the store contains every stable write or one that supersedes it.
         let stable_through = lock(&self.watermarks.horizon).stable_through();
@@ -87,6 +88,9 @@ impl StateExchange {
             let record = self.store.get(slot, &ns, kind, key.as_bytes())?;
             looked_at += 1;
             if let Some(record) = record {
+                if is_announced(&self.local, &self.local.view.load(), &ns) {
+                    self.announcements.record_holder(from, &ns, &key);
+                }
                 bytes += record.bytes() + key.as_bytes().len();
                 entries.push(Entry { ns, kind, key, record });
             }

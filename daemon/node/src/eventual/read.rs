@@ -134,6 +134,7 @@ impl ReadPath {
         let receipt = self.receipt(&found, session);
         let expires_at = found.record.as_ref().and_then(Record::expires_at);
         let datum = self.visible_datum(found.record.as_ref());
+        self.local.lookups.count(ns, datum.is_some());
         let etag = datum.as_ref().map_or(0, etag_of);
         Ok(TypedServed { datum, etag, expires_at, receipt, source: found.source })
     }

@@ -13,6 +13,7 @@ use tokio::sync::{OwnedMutexGuard, watch};
 
 use super::batch_commit::{BatchError, Stored};
 use super::change_order::{BatchTurn, ChangeOrder};
+use super::compression::decompress;
 use crate::cluster::local::LocalNode;
 use crate::cluster::local::stopped;
 use crate::cluster::watermarks::MemberWatermarks;
@@ -163,8 +164,12 @@ impl ReplicationReceiver {
                 message = wire::read(&bytes.with(std::mem::take(pieces).into()))?;
             }
         }
+        if let ReplicationMessage::Compressed { length, bytes: compressed } = &message {
+            message = wire::read(&bytes.with(decompress(compressed, *length, self.local.options.frame_bytes)?))?;
+        }
         match message {
             ReplicationMessage::Piece { .. } => Ok(FrameWork::Nothing),
+            ReplicationMessage::Compressed { .. } => Err(ExchangeError::Protocol("a batch is compressed twice")),
             ReplicationMessage::Heartbeat { heard, epoch, requests } => {
                 self.local.traffic.record_peer_total(peer.node, &peer.region, requests);
                 Ok(FrameWork::Ordered(Box::pin(std::future::ready(FrameDone::Watermarks(heard, epoch)))))

@@ -12,13 +12,15 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::batch_builder::{BatchBuilder, GatheredBatch};
+use super::compression::BatchCompression;
 use super::idle_streams::IDLE_CLOSE;
+use crate::cluster::format::SMALL_WRITES;
 use crate::cluster::peers::wait_for_peer;
 use crate::eventual::log::OperationLog;
 use crate::options::Mutation;
 use crate::wire::error::ExchangeError;
 use crate::wire::frames::FrameQueue;
-use crate::wire::{self, ReplicationMessage, ReplicationResponse};
+use crate::wire::{self, ReplicationItem, ReplicationMessage, ReplicationResponse};
 
 /// The number of checkpoints kept to compute a stream's watermark.
 const CHECKPOINTS: usize = 64;
@@ -60,6 +62,7 @@ struct ReplicationStream<'a> {
     /// The log position and time of the last heartbeat.
     last_heartbeat: (Sequence, Instant),
     batches: BatchBuilder<'a>,
+    compression: BatchCompression,
     /// When the peer last skipped writes, unless it has been told to catch up since.
     skipped_at: Option<Instant>,
     out: ChannelSender,
@@ -118,6 +121,7 @@ async fn run_stream(context: &OperationLog, peer: NodeId) -> StreamCloseReason {
         frontier: Frontier::new(CHECKPOINTS),
         last_heartbeat: (from, Instant::now()),
         batches: BatchBuilder::new(context, peer),
+        compression: BatchCompression::default(),
         skipped_at: None,
         out,
     };
@@ -212,15 +216,27 @@ impl ReplicationStream<'_> {
                 continue;
             }
             metrics::counter!("isochrone_node_feed_sent_entries_total").increment(items.len() as u64);
-            let batch = wire::encode(&ReplicationMessage::Batch { through, items, answers });
+            let may_compress = self.may_compress(&items);
+            let mut batch = wire::encode(&ReplicationMessage::Batch { through, items, answers });
             self.outstanding.push_back((through, batch.len()));
             self.outstanding_bytes += batch.len();
             self.sent_at = Instant::now();
+            if may_compress {
+                batch = self.compression.apply(batch, self.context.local.options.frame_bytes);
+            }
             for frame in crate::cluster::pieces::replication_frames(batch, self.context.local.options.frame_bytes) {
                 self.out.send(frame).await?;
             }
         }
         Ok(())
+    }
+
+    /// Traffic within a region is too cheap to be worth the CPU time.
+    fn may_compress(&self, items: &[ReplicationItem]) -> bool {
+        let view = self.context.local.view.load();
+        self.context.local.has_format(SMALL_WRITES)
+            && !view.neighbours.contains(&self.peer)
+            && !items.iter().any(|item| view.spec.replication(&item.ns).is_uncompressed)
     }
 
     /// Counts operations that the peer does not need as acknowledged, once all earlier ones are.

@@ -120,6 +120,7 @@ impl AdminService {
         let problems = [
             self.unreachable_members(),
             self.strong_path.strong.is_store_full().then(|| summary(HealthLevel::Bad, full.to_owned())),
+            self.nearly_full_budget(),
             (jump_ms.unsigned_abs() > self.local.options.clock.ahead_ms_max).then(|| summary(HealthLevel::Warn, jumped())),
             self.local.is_certificate_due().then(|| summary(HealthLevel::Warn, self.local.certificate_text())),
             self.local.view.load().missing_redundancy.clone().map(|missing| summary(HealthLevel::Warn, missing)),

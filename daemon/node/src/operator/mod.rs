@@ -7,6 +7,7 @@ pub(crate) mod origins;
 pub(crate) mod plan;
 mod removed_namespaces;
 pub(crate) mod survey;
+mod usage;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

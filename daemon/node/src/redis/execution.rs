@@ -74,17 +74,27 @@ pub(super) struct BatchShape {
     pub(super) overwrites: bool,
     /// Whether their effects are.
     pub(super) needs_no_state: bool,
+    /// Whether none of them counts as a use of its keys.
+    pub(super) only_inspects: bool,
 }
 
 impl BatchShape {
     pub(super) fn of<'a>(commands: impl IntoIterator<Item = &'a Vec<Bytes>>, watched: &[(Key, KeyVersion)]) -> Self {
         let (keys, is_blind) = (watched.iter().map(|(key, _)| key.clone()).collect(), watched.is_empty());
-        let mut shape =
-            Self { keys, may_write: false, has_script: false, spans_keys: false, overwrites: is_blind, needs_no_state: is_blind };
+        let mut shape = Self {
+            keys,
+            may_write: false,
+            has_script: false,
+            spans_keys: false,
+            overwrites: is_blind,
+            needs_no_state: is_blind,
+            only_inspects: true,
+        };
         for arguments in commands.into_iter().map(|arguments| borrowed(arguments)) {
             let Ok(command) = Command::resolve(&arguments) else { continue };
             shape.keys.extend(command.keys(&arguments).filter_map(|key| Key::from_slice(key).ok()));
             shape.may_write |= command.may_write();
+            shape.only_inspects &= command.only_inspects();
             shape.has_script |= command.is_script();
             shape.spans_keys |= command.is_script() || command.keys(&arguments).next().is_none();
             shape.overwrites &= command.overwrites(&arguments);
@@ -322,6 +332,9 @@ impl<'a> Execution<'a> {
         for (name, key) in &mut self.keys.keys {
             let effects = effects.remove(name.as_bytes()).unwrap_or_default();
             path.local.traffic.count_key(&key.loaded.spec.name, name.as_bytes(), !effects.is_empty());
+            if effects.iter().all(|effect| *effect == Effect::Expired) && !self.shape.needs_no_state {
+                path.local.lookups.count(&key.loaded.spec.name, key.loaded.exists(now_ms));
+            }
             match key.place {
                 KeyPlace::Strong => strong.push((&mut key.loaded, effects)),
                 _ if effects.iter().all(|effect| *effect == Effect::Expired) => {}

@@ -169,6 +169,7 @@ impl<'a> Execution<'a> {
         }
         for mut loaded in keys {
             if !self.shape.overwrites {
+                loaded.is_only_inspected = self.shape.only_inspects;
                 self.path.load_local(&mut loaded)?;
             }
             self.keys.insert(KeyPlace::Local, loaded)?;

@@ -6,7 +6,7 @@ use isochrone_command::{KeyVersion, Level, RedisDatabase, Refusal};
 use isochrone_config::{Mode, NamespaceSpec, Retention};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros};
 use isochrone_redis::{Batch, Command, Effect, Entry, Keyspace, NotLoaded, Reply, ScanPage};
-use isochrone_replica::internal::{Received, delete, disown, disownable_through, edit};
+use isochrone_replica::internal::{Received, delete, disown, disownable_through, edit, stub_through};
 use isochrone_replica::{EditStamp, Record, RedisObject};
 use isochrone_store::internal::ReplicaStore;
 use isochrone_store::{CachedWrite, Durability, Placed, Write, WriteSet};
@@ -33,22 +33,31 @@ pub(super) struct LoadedKey<'a> {
     pub(super) entry: Option<Entry>,
     /// Set if it was read from this daemon's store, and has other replicas: the time up to which its writes may have been lost here (C1).
     lost_through: Option<Hlc>,
+    /// Whether reading it must not protect it from eviction.
+    pub(super) is_only_inspected: bool,
 }
 
 impl<'a> LoadedKey<'a> {
     pub(super) fn missing(spec: &'a NamespaceSpec, key: Key) -> Self {
-        Self { spec, slot: ClusterView::slot(&spec.name, key.as_bytes()), key, stored: None, record: None, entry: None, lost_through: None }
+        let slot = ClusterView::slot(&spec.name, key.as_bytes());
+        Self { spec, slot, key, stored: None, record: None, entry: None, lost_through: None, is_only_inspected: false }
+    }
+
+    pub(super) fn exists(&self, now_ms: i64) -> bool {
+        self.entry.as_ref().is_some_and(|entry| !entry.has_expired(now_ms))
     }
 
     /// Whether other replicas may have contents that this one has lost.
     pub(super) fn may_have_lost(&self) -> bool {
-        self.lost_through.is_some_and(|through| through > Hlc::ZERO && disownable_through(self.record.as_ref(), through).is_some())
+        let Some(through) = self.lost_through else { return false };
+        // A stub's loss is recorded for its slot only when the stub is swept.
+        let is_stub = self.record.as_ref().and_then(stub_through).is_some();
+        (through > Hlc::ZERO || is_stub) && disownable_through(self.record.as_ref(), through).is_some()
     }
 
     /// Changes with every write of the key, and when it expires.
     pub(super) fn version(&self, now_ms: i64) -> KeyVersion {
-        let exists = self.entry.as_ref().is_some_and(|entry| !entry.has_expired(now_ms));
-        KeyVersion(wire::with_encoded(&(self.stored, exists), xxhash_rust::xxh3::xxh3_128))
+        KeyVersion(wire::with_encoded(&(self.stored, self.exists(now_ms)), xxhash_rust::xxh3::xxh3_128))
     }
 }
 
@@ -111,6 +120,7 @@ impl RedisPath {
             return None;
         }
         if !command.overwrites(arguments) {
+            loaded.is_only_inspected = command.only_inspects();
             self.load_local(&mut loaded).ok()?;
         }
         let now = self.local.now();
@@ -124,6 +134,9 @@ impl RedisPath {
                 self.local.stamps.settle(first);
                 return None;
             }
+        }
+        if !command.may_write() {
+            self.local.lookups.count(&spec.name, loaded.exists(now_ms));
         }
         self.local.traffic.count_key(&spec.name, key, command.may_write());
         self.unload(loaded);
@@ -154,7 +167,12 @@ impl RedisPath {
                 return Err(Refusal::TooStale { age_ms, max_ms });
             }
         }
-        let record = self.store.get_uncontended(loaded.slot, &loaded.spec.name, loaded.key.as_bytes());
+        let LoadedKey { spec, slot, key, .. } = loaded;
+        let record = if loaded.is_only_inspected && spec.keeping == Retention::Evictable {
+            self.store.peek(*slot, &spec.name, Kind::Value, key.as_bytes())
+        } else {
+            self.store.get_uncontended(*slot, &spec.name, key.as_bytes())
+        };
         record.map_err(|error| Refusal::Internal { detail: error.to_string().into() })
     }
 

@@ -1,10 +1,10 @@
 //! Until an operator finishes an upgrade, nothing is written that the previous release cannot read.
 //!
 //! ```text
-//!   bootstrap, `upgrade finish`, another member --> stage (a fact in the store) --> patches in the write-ahead log
-//!                                                                               --> idempotency key scope (`retries`)
+//!   bootstrap, `upgrade finish`, another member --> stage (a fact in the store) --> idempotency key scope (`retries`)
 //!                                                                               --> Redis commands, and the C rules
 //!                                                                               --> cache files
+//!                                                                               --> split records, and smaller replication
 //! ```
 //!
 //! The stage is not in the council's log, because an older daemon could not apply a command that it does not know.
@@ -14,7 +14,7 @@ mod retries;
 mod stage;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,7 +28,8 @@ use isochrone_store::{Durability, FactKey, Store, WriteError, WriteSet};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::retries::IdempotentRequest;
-use self::stage::{CACHE_FILES, CACHE_RULES, FORMAT_MAX, PATCHES_AND_SCOPED_KEYS, REDIS_OBJECTS, UpgradeStage};
+use self::stage::UpgradeStage;
+use crate::cluster::format::{CACHE_FILES, FORMAT_MAX, REDIS_OBJECTS, SMALL_WRITES};
 use crate::cluster::identity::{self, IdentityError};
 use crate::options::NodeOptions;
 use crate::wire::{self, NO_SERVICE};
@@ -78,8 +79,7 @@ pub(crate) struct FormatGate {
     /// Updated only after the stage is on disk.
     stage: std::sync::Mutex<UpgradeStage>,
     /// Follows `stage`, for the fast path.
-    allows_redis: AtomicBool,
-    pub(crate) allows_cache_rules: Arc<AtomicBool>,
+    pub(crate) format: Arc<AtomicU32>,
     /// Held while the stage is written to disk.
     raising: tokio::sync::Mutex<()>,
     deadline: Duration,
@@ -100,8 +100,7 @@ impl FormatGate {
             store: store.clone(),
             wall: Arc::clone(wall),
             started: wall(),
-            allows_redis: AtomicBool::new(stage.format >= REDIS_OBJECTS),
-            allows_cache_rules: Arc::new(AtomicBool::new(stage.format >= CACHE_RULES)),
+            format: Arc::new(AtomicU32::new(stage.format)),
             stage: stage.into(),
             raising: tokio::sync::Mutex::default(),
             deadline: options.propose_deadline,
@@ -116,7 +115,7 @@ impl FormatGate {
 
     /// Whether every member can read what Redis commands write.
     pub(crate) fn allows_redis(&self) -> bool {
-        self.allows_redis.load(Ordering::Acquire)
+        self.format.load(Ordering::Acquire) >= REDIS_OBJECTS
     }
 
     /// Whether evictable keys are written to the cache, where their namespace's settings apply.
@@ -133,8 +132,7 @@ impl FormatGate {
             self.store.commit(WriteSet { facts, durability: Durability::AtOnce, ..WriteSet::default() }).await?;
             activate_stage(&self.store, stage);
             *lock(&self.stage) = stage;
-            self.allows_cache_rules.store(stage.format >= CACHE_RULES, Ordering::Release);
-            self.allows_redis.store(stage.format >= REDIS_OBJECTS, Ordering::Release);
+            self.format.store(stage.format, Ordering::Release);
         }
         Ok(())
     }
@@ -214,7 +212,7 @@ impl FormatGate {
 }
 
 fn activate_stage(store: &Store, stage: UpgradeStage) {
-    store.allow_patches(stage.format >= PATCHES_AND_SCOPED_KEYS);
+    store.allow_split_records(stage.format >= SMALL_WRITES);
     store.allow_cache_files(stage.format >= CACHE_FILES);
     metrics::gauge!("isochrone_node_cluster_format").set(stage.format);
 }

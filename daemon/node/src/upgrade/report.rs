@@ -4,7 +4,7 @@ use isochrone_council::Member;
 use isochrone_edge::{MemberRelease, UpgradeReport, UpgradeState};
 
 use super::PeerRelease;
-use super::stage::FORMAT_MAX;
+use crate::cluster::format::FORMAT_MAX;
 
 pub(super) fn row(member: &Member, found: Option<PeerRelease>) -> MemberRelease {
     let (release, format, format_max) = match found {

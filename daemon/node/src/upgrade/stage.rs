@@ -3,16 +3,7 @@
 use isochrone_ident::WallMicros;
 use serde::{Deserialize, Serialize};
 
-/// The first cluster format in which the write-ahead log holds patches and an `Idempotency-Key` is scoped to its token.
-pub(super) const PATCHES_AND_SCOPED_KEYS: u32 = 2;
-/// The first cluster format with Redis objects and flush times.
-pub(super) const REDIS_OBJECTS: u32 = 3;
-/// The first cluster format with the messages and object parts of the C rules.
-pub(super) const CACHE_RULES: u32 = 4;
-/// The first cluster format in which evictable keys are stored in cache files.
-pub(super) const CACHE_FILES: u32 = 5;
-/// The highest cluster format that this build can write.
-pub(super) const FORMAT_MAX: u32 = 5;
+use crate::cluster::format::SCOPED_KEYS;
 
 /// The upgrade state, which is stored and sent to the other members. Each field only grows, so members converge in any message order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +42,7 @@ impl UpgradeStage {
     /// Chooses the key form for a daemon that started at `started`. Requests are remembered for `window_ms`.
     pub(super) fn key_scope(self, started: WallMicros, now: WallMicros, window_ms: u64) -> KeyScope {
         let last_unscoped = match self.format {
-            PATCHES_AND_SCOPED_KEYS.. => self.finished_at,
+            SCOPED_KEYS.. => self.finished_at,
             _ if self.has_met_first_release => return KeyScope::PreferUnscoped,
             // A store does not record which release last ran on it.
             _ => started,
@@ -63,6 +54,7 @@ impl UpgradeStage {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::format::FORMAT_MAX;
 
     #[test]
     fn unscoped_keys_are_used_only_while_a_request_may_be_stored_under_one() {

@@ -143,6 +143,13 @@ pub(crate) enum ReplicationMessage {
         /// Whether this piece completes the batch.
         is_last: bool,
     },
+    /// A batch as one zstd frame. Since cluster format 6.
+    Compressed {
+        /// The length of the encoded batch.
+        length: u64,
+        /// The zstd frame.
+        bytes: Bytes,
+    },
 }
 
 /// The replicated update of one key.

@@ -15,6 +15,9 @@ use crate::value::Table;
 
 /// Redis returns a collection of up to this size in one page, whatever the cursor and the count.
 const SINGLE_PAGE_MAX: usize = 128;
+/// The page sizes without `COUNT`. Redis has 10 for both, but here each page of keys is a request to every daemon of the region.
+const DEFAULT_PAGE_KEYS: usize = 100;
+const DEFAULT_PAGE_ELEMENTS: usize = 10;
 
 /// `HDEL`, `SREM` and `ZREM`.
 pub(super) fn remove_named(
@@ -48,16 +51,19 @@ pub(super) struct ScanOptions<'a> {
 }
 
 impl<'a> ScanOptions<'a> {
-    pub(super) fn parse(arguments: Arguments<'a>, allow_type: bool) -> Result<Self> {
-        let mut scan = Self { pattern: b"*", count: 10, type_name: None };
+    pub(super) fn parse(arguments: Arguments<'a>, lists_keys: bool) -> Result<Self> {
+        let count = if lists_keys { DEFAULT_PAGE_KEYS } else { DEFAULT_PAGE_ELEMENTS };
+        let mut scan = Self { pattern: b"*", count, type_name: None };
         let mut options = Options(arguments);
         while !options.is_empty() {
             if let Some(count) = options.value("count") {
                 scan.count = usize::try_from(integer(count)?).ok().filter(|count| *count > 0).ok_or(SYNTAX)?;
             } else if let Some(pattern) = options.value("match") {
                 scan.pattern = glob::checked(pattern)?;
+            } else if lists_keys && let Some(type_name) = options.value("type") {
+                scan.type_name = Some(type_name);
             } else {
-                scan.type_name = Some(options.value("type").filter(|_| allow_type).ok_or(SYNTAX)?);
+                return Err(SYNTAX);
             }
         }
         Ok(scan)

@@ -110,6 +110,11 @@ impl Command {
         matches!(self.name, "setex" | "psetex" | "mset") || (self.name == "set" && !arguments.iter().skip(3).any(reads_key))
     }
 
+    /// Whether it only inspects its keys, and so does not protect them from eviction. Redis looks those up with `LOOKUP_NOTOUCH`.
+    pub fn only_inspects(&self) -> bool {
+        matches!(self.name, "exists" | "type" | "ttl" | "pttl" | "expiretime" | "pexpiretime")
+    }
+
     /// Whether it deletes its keys whatever they hold.
     pub fn deletes(&self) -> bool {
         matches!(self.name, "del" | "unlink")

@@ -239,6 +239,21 @@ impl<'a> Decoder<'a> {
     }
 }
 
+/// What the times of an element that is encoded on its own are relative to.
+const NO_WRITE: Dot = Dot { at: Hlc::ZERO, node: NodeId(0) };
+
+/// Encodes one element. The ids of `nodes` are left out.
+pub(super) fn encode_element(element: &Element, nodes: Vec<NodeId>, output: &mut Vec<u8>) {
+    Encoder { output, latest: NO_WRITE, nodes }.element(element);
+}
+
+/// Decodes what [`encode_element`] wrote with the same nodes.
+pub(super) fn decode_element(input: &[u8], nodes: Vec<NodeId>) -> Option<Element> {
+    let mut decoder = Decoder { input, latest: NO_WRITE, nodes };
+    let element = decoder.element()?;
+    decoder.input.is_empty().then_some(element)
+}
+
 fn mask_of(parts: &[bool]) -> u8 {
     parts.iter().rfold(0, |mask, is_present| mask << 1 | u8::from(*is_present))
 }

@@ -31,6 +31,11 @@ impl CollectionKind {
         }
     }
 
+    pub(super) fn of_content_type(live: &Live) -> Option<Self> {
+        let content_type = live.content_type.as_deref()?;
+        Self::ALL.into_iter().find(|kind| kind.content_type() == content_type)
+    }
+
     const fn strings_per_element(self) -> usize {
         if matches!(self, Self::Set) { 1 } else { 2 }
     }
@@ -50,8 +55,7 @@ impl CollectionKind {
     /// The kind, names and values of a collection. `None` if the value is anything else, in which case it counts as a string.
     #[must_use]
     pub fn decode(live: &Live) -> Option<(Self, Vec<(Bytes, Bytes)>)> {
-        let content_type = live.content_type.as_deref()?;
-        let kind = Self::ALL.into_iter().find(|kind| kind.content_type() == content_type)?;
+        let kind = Self::of_content_type(live)?;
         let (count, mut rest) = length(b'*', &live.value)?;
         let mut string = || {
             let (length, after) = length(b'$', rest)?;

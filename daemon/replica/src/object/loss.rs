@@ -10,8 +10,11 @@ use isochrone_ident::{Hlc, Kind, NodeId, Version};
 
 use super::changes::ObjectChanges;
 use super::element::{Dot, Element};
-use super::{EditStamp, Expiry, RedisObject, after, supersedes};
+use super::{CollectionKind, EditStamp, Expiry, RedisObject, after, supersedes};
+use crate::parts::string_of;
 use crate::{Delta, Record, State};
+
+const UNANNOUNCED_BYTES_MAX: usize = 128;
 
 /// What a cache may have lost of a key.
 #[derive(Debug, Clone, Copy, Default)]
@@ -36,6 +39,19 @@ pub fn stub_of(record: &Record) -> Record {
             stub.note_write(node, at);
         }
     })
+}
+
+/// The stub that is sent in place of a string to a region that does not use it (C8). It replaces older writes, and the string fills it.
+///
+/// `None` for a collection, which regions edit together, and for a value that is hardly larger than its stub.
+#[must_use]
+pub fn announcement(record: &Record) -> Option<Record> {
+    let (base, string) = string_of(record)?;
+    let is_collection = matches!(&record.state, State::Live(live) if CollectionKind::of_content_type(live).is_some());
+    if is_collection || string.len() <= UNANNOUNCED_BYTES_MAX {
+        return None;
+    }
+    Some(Record::changed(Some(stub_of(record)), |stub| stub.reset_to(base)))
 }
 
 /// The time up to which a stub stands for lost writes. `None` for any other record.
@@ -270,7 +286,8 @@ impl RedisObject {
             return joined;
         }
         joined.join_parts(stub);
-        if self.oldest().is_some_and(|oldest| oldest.at <= stub.lost_through) {
+        let is_replaced = self.version() < stub.base;
+        if !is_replaced && self.oldest().is_some_and(|oldest| oldest.at <= stub.lost_through) {
             joined.lost_through = joined.lost_through.max(self.version().hlc);
             joined.reset_to(after(joined.lost_through));
         }

@@ -18,6 +18,7 @@ pub(crate) mod edit;
 mod element;
 mod elements;
 pub(crate) mod loss;
+mod parts;
 
 use std::borrow::Cow;
 

@@ -95,6 +95,25 @@ impl CounterState {
         self.metadata.iter().map(|(actor, meta)| (*actor, meta.latest))
     }
 
+    pub(crate) fn claim(&self, actor: &Actor, id: &ClaimId) -> Option<&RequestClaim> {
+        self.metadata.get(actor)?.claims.get(id)
+    }
+
+    pub(crate) fn claim_count(&self) -> usize {
+        self.metadata.values().map(|meta| meta.claims.len()).sum()
+    }
+
+    pub(crate) fn without_claims(&self) -> Self {
+        let metadata = self.metadata.iter().map(|(actor, meta)| (*actor, ActorMetadata { claims: BTreeMap::new(), ..*meta }));
+        Self { counts: self.counts.clone(), metadata: metadata.collect() }
+    }
+
+    /// Puts back a claim that [`Self::without_claims`] has left out. Returns `None` if the actor is unknown.
+    pub(crate) fn restore_claim(&mut self, actor: &Actor, id: ClaimId, claim: RequestClaim) -> Option<()> {
+        self.metadata.get_mut(actor)?.claims.insert(id, claim);
+        Some(())
+    }
+
     fn counted(&self, actor: &Actor) -> (u64, u64) {
         let sum = |op: Op<Actor>| op.dot.counter;
         (sum(self.counts.inc_many(*actor, 0)), sum(self.counts.dec_many(*actor, 0)))
@@ -157,7 +176,7 @@ impl CounterState {
         self.metadata.values().any(|meta| meta.claims.contains_key(id))
     }
 
-    fn claims(&self) -> impl Iterator<Item = (ClaimId, Actor, RequestClaim)> {
+    pub(crate) fn claims(&self) -> impl Iterator<Item = (ClaimId, Actor, RequestClaim)> {
         self.metadata.iter().flat_map(|(actor, meta)| meta.claims.iter().map(|(id, claim)| (*id, *actor, *claim)))
     }
 

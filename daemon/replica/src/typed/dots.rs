@@ -43,6 +43,9 @@ pub(crate) struct ActorHead {
 /// A member's dots: the latest from each actor that added it, sorted by actor.
 pub(crate) type MemberDots = Vec<(Actor, u64)>;
 
+/// The same, with each actor's index among those of the set.
+pub(crate) type IndexedDots = Vec<(usize, u64)>;
+
 /// An observed-remove set that merges like the `Orswot` of `crdts`. It is kept sorted, so that a write touches only its own members. Each
 /// added member gets its own dot. Each write uses one more dot before those, so that a lost removal also shows as a gap.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,6 +112,26 @@ impl<M: DottedMember> DottedSet<M> {
     /// Each member with its dots.
     pub(crate) const fn dotted(&self) -> &SharedMap<M, MemberDots> {
         &self.members
+    }
+
+    pub(crate) fn without_members(&self) -> Self {
+        Self { heads: self.heads.clone(), ..Self::default() }
+    }
+
+    /// Visits the members that `other` lacks or has with other dots, or all of them if it has other actors.
+    pub(crate) fn visit_members_not_in(&self, other: Option<&Self>, visit: &mut dyn FnMut(&M, IndexedDots)) {
+        let none = SharedMap::default();
+        let comparable = other.filter(|other| other.heads.keys().eq(self.heads.keys())).map_or(&none, |other| &other.members);
+        for (member, dots) in self.members.entries_not_in(comparable) {
+            visit(member, dots.iter().map(|(actor, counter)| (self.heads.range(..actor).count(), *counter)).collect());
+        }
+    }
+
+    /// Puts back a member that [`Self::without_members`] has left out. Returns `None` if an actor is unknown.
+    pub(crate) fn restore(&mut self, member: M, dots: IndexedDots) -> Option<()> {
+        let dots = dots.into_iter().map(|(index, counter)| Some((*self.heads.keys().nth(index)?, counter)));
+        self.put(member, dots.collect::<Option<_>>()?);
+        Some(())
     }
 
     /// The dots of a member; `None` if it is not there.

@@ -46,6 +46,7 @@ mod dots;
 pub(crate) mod expiry;
 mod lives;
 mod map;
+mod parts;
 mod register;
 mod shared_map;
 mod view;

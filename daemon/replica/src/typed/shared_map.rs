@@ -35,6 +35,19 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         Some(&self.chunks[chunk][index.ok()?].1)
     }
 
+    /// The entries that `other` lacks or has with another value. Chunks that the two share are skipped.
+    pub(crate) fn entries_not_in<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a (K, V)>
+    where
+        V: PartialEq,
+    {
+        let is_shared = |chunk: &Arc<Vec<(K, V)>>| {
+            let place = chunk.first().and_then(|(key, _)| other.find(key));
+            place.is_some_and(|(index, _)| Arc::ptr_eq(chunk, &other.chunks[index]))
+        };
+        let unshared = self.chunks.iter().filter(move |chunk| !is_shared(chunk)).flat_map(|chunk| chunk.iter());
+        unshared.filter(|(key, value)| other.get(key) != Some(value))
+    }
+
     /// Inserts an entry, and returns the previous value.
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
         let Some((at, index)) = self.find(&key) else {

@@ -6,8 +6,10 @@ use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Namespace, Slot, WallMicros};
 use isochrone_replica::{BUCKETS, DigestKey, Item, SlotDigest, bucket_of};
 
+use super::layers::RowView;
+use super::parts;
 use super::tables::RowTable;
-use crate::codec::{StoredRecord, fingerprint, name_row, namespace_of_row, parse_name_row, parse_record_row, slot_range};
+use crate::codec::{name_row, namespace_of_row, parse_name_row, parse_record_row, slot_range};
 use crate::{ReadError, Store};
 
 /// One page of the records of some buckets.
@@ -92,7 +94,7 @@ impl Store {
                 if !wanted[usize::from(bucket_of(name))] || !namespace_of_row(row.value()).is_ok_and(|ns| counts(&ns)) {
                     continue;
                 }
-                page.items.extend(self.item(key, row.value(), sealed.value()));
+                page.items.extend(self.item(layers.view(None), key, row.value(), sealed.value())?);
                 if page.items.len() >= limit {
                     page.next = Some(Bytes::copy_from_slice(name));
                     return Ok(page);
@@ -102,15 +104,15 @@ impl Store {
         })
     }
 
-    fn item(&self, key: DigestKey, row: &[u8], sealed: &[u8]) -> Option<Item> {
-        let Ok(stored) = StoredRecord::unseal(row, sealed) else {
+    fn item(&self, view: RowView<'_>, key: DigestKey, row: &[u8], sealed: &[u8]) -> Result<Option<Item>, ReadError> {
+        let Ok((stored, fingerprint)) = parts::verify(view, key, row, sealed).map_err(|error| self.disk_error(&error))? else {
             if let Ok((_, ns, kind, key)) = parse_record_row(row) {
                 self.corrupt_record(&ns, kind, key.as_bytes());
             }
-            return None;
+            return Ok(None);
         };
-        let name = Bytes::copy_from_slice(row.get(2..)?);
+        let name = Bytes::copy_from_slice(row.get(2..).unwrap_or_default());
         let gone_at = if stored.is_live() { stored.expires_at() } else { Some(WallMicros(0)) };
-        Some(Item { name, fingerprint: fingerprint(key, row, sealed)?, version: stored.version, gone_at })
+        Ok(fingerprint.map(|fingerprint| Item { name, fingerprint, version: stored.version, gone_at }))
     }
 }

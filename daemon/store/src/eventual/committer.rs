@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use isochrone_ident::WallMicros;
+use isochrone_ident::{WallMicros, lock};
 use isochrone_replica::Sequence;
 use tokio::select;
 use tokio::sync::{mpsc, oneshot};
@@ -25,9 +25,10 @@ use super::frames;
 use super::job::{AppliedJob, CommitJob, JobResponse};
 use super::layers::RowLayer;
 use super::losses::LOSSES;
+use super::memory::BorrowedName;
 use super::shared::EventualShared;
 use super::tables::{EventualSums, RowTable, write_sums};
-use super::work::{CommitChanges, CommitWork, CommitterState};
+use super::work::{AllowedFormats, CommitChanges, CommitWork, CommitterState};
 use super::write_set::{Changed, Committed, Outcome};
 use crate::disk::{DiskHealth, is_full};
 use crate::log::checkpoint::{CheckpointRunner, StorageFailure};
@@ -57,7 +58,7 @@ struct CommitBatch {
 struct CommitInputs {
     trim_through: Sequence,
     now: WallMicros,
-    may_cache: bool,
+    formats: AllowedFormats,
     should_migrate: bool,
 }
 
@@ -105,7 +106,6 @@ pub(crate) struct EventualCommitter {
     log_syncs: u64,
     state: CommitterState,
     keeper: CacheKeeper,
-    logged: frames::LoggedRecords,
     counting: DigestCounting,
     /// The time of the oldest unsynced commit.
     unsynced_since: Option<Instant>,
@@ -142,7 +142,6 @@ impl EventualCommitter {
             log_syncs: 0,
             state,
             keeper,
-            logged: frames::LoggedRecords::default(),
             counting: DigestCounting::new(options.digest_key),
             options,
             unsynced_since: None,
@@ -264,7 +263,7 @@ impl EventualCommitter {
             return;
         }
         self.register_at = None;
-        let (mut claimed, mut facts) = self.keeper.claim_pending();
+        let (mut claimed, mut facts) = self.keeper.claim_pending(self.shared.may_split.load(Ordering::Acquire));
         if let Some(registrar) = self.shared.registrar.get().filter(|_| !claimed.is_empty()) {
             facts.extend(registrar.facts());
             if !registrar.needs_log() {
@@ -303,6 +302,9 @@ impl EventualCommitter {
         let result = self.keeper.maintain(WallMicros((self.shared.wall)().0.saturating_sub(skew_micros)), &mut evicted).await;
         self.notify_observer(&evicted.expired);
         self.notify_observer(&evicted.others);
+        for run in evicted.others.chunk_by(|one, next| one.ns == next.ns) {
+            *lock(&self.shared.evictions).entry(run[0].ns.clone()).or_default() += run.len() as u64;
+        }
         if !evicted.expired.is_empty()
             && let Some((_, observer)) = expiry_observer
         {
@@ -349,10 +351,13 @@ impl EventualCommitter {
             trim_through: Sequence(self.shared.trim_through.load(Ordering::Acquire)),
             now: (self.shared.wall)(),
             should_migrate: self.should_migrate(),
-            may_cache: self.shared.may_cache.load(Ordering::Acquire),
+            formats: AllowedFormats {
+                may_cache: self.shared.may_cache.load(Ordering::Acquire),
+                may_split: self.shared.may_split.load(Ordering::Acquire),
+            },
         };
         let sync = sync || inputs.should_migrate || jobs.iter().any(CommitJob::wants_sync) || self.is_sync_due();
-        for placed in jobs.iter().flat_map(CommitJob::entries).filter(|placed| !placed.evictable || !inputs.may_cache) {
+        for placed in jobs.iter().flat_map(CommitJob::entries).filter(|placed| !placed.evictable || !inputs.formats.may_cache) {
             self.shared.cache.namespaces.close(&placed.ns);
         }
         let done = match self.apply_batch(batch, inputs) {
@@ -376,7 +381,7 @@ impl EventualCommitter {
     /// Applies a batch on top of the current state. It changes nothing in the store: all effects are in the return value.
     fn apply_batch(&self, batch: &CommitBatch, inputs: CommitInputs) -> Result<AppliedBatch, redb::Error> {
         let layers = self.shared.layers();
-        let mut work = CommitWork::on(&layers, &self.state, &self.counting, &self.options, &self.shared, inputs.may_cache);
+        let mut work = CommitWork::on(&layers, &self.state, &self.counting, &self.options, &self.shared, inputs.formats);
         work.set_facts(&batch.facts);
         let last_registered = batch.claimed.iter().filter_map(|claimed| work.register(&claimed.pending, claimed.value?)).max();
         let results = batch.jobs.iter().map(|job| job.apply(&mut work, &self.shared)).collect::<Result<_, _>>()?;
@@ -408,7 +413,7 @@ impl EventualCommitter {
         let until = self.full_until?;
         if Instant::now() < until {
             self.shared.meters.refused_full.add(1);
-            return Some(WriteError::Full("the disk is full".to_owned()));
+            return Some(WriteError::Full("the disk is full; free some space".to_owned()));
         }
         self.full_until = None;
         self.shared.cache.set_open(!self.is_closing);
@@ -421,7 +426,7 @@ impl EventualCommitter {
 
     /// Persists a batch, makes it visible, and waits for the simulated sync latency.
     async fn finish(&mut self, changes: CommitChanges, sync: bool) -> Result<(), StorageFailure> {
-        let CommitChanges { batch, ledger, fronts, slots, touched, registered, mut staged, differences, recount } = changes;
+        let CommitChanges { batch, ledger, fronts, slots, touched, registered, mut staged, differences, recount, decoded } = changes;
         let (persisted, batch) = self.persist(batch, &mut staged, (&ledger, &slots), &touched, sync).await?;
         let has_changed = !batch.is_empty();
         if has_changed {
@@ -432,6 +437,9 @@ impl EventualCommitter {
                 self.shared.make_visible(&touched, |layers| layers.fresh.absorb(batch));
             }
         });
+        for (name, record) in decoded.iter().filter_map(|(row, record)| Some((BorrowedName::of_row(row)?, record))) {
+            self.shared.memory.fill(self.shared.memory.ticket(name), name, Some(record));
+        }
         self.notify_observer(&touched);
         self.notify_observer(&registered);
         self.counting.committed(&self.shared, &differences, recount.iter());
@@ -518,10 +526,7 @@ impl EventualCommitter {
         }
         self.log_syncs += 1;
         self.wal.report_memory(self.shared.layers().fresh.bytes(), 2 * self.options.fresh_bytes_max());
-        let may_patch = self.shared.may_patch.load(Ordering::Relaxed);
-        let mut shortened = self.logged.with_patches(&self.frame, self.options.memory_bytes_max).filter(|_| may_patch);
-        self.wal.append(shortened.as_mut().unwrap_or(&mut self.frame)).map_err(|error| {
-            self.logged = frames::LoggedRecords::default();
+        self.wal.append(&mut self.frame).map_err(|error| {
             if is_full(&error) {
                 StorageFailure::Full(error.to_string())
             } else {
@@ -564,7 +569,6 @@ impl EventualCommitter {
     fn rotate(&mut self, large: Option<(RowLayer, Vec<Changed>)>) -> Result<(), String> {
         let cache_rows = self.keeper.prepare_checkpoint()?;
         self.segment_started = None;
-        self.logged = frames::LoggedRecords::default();
         let mark = self.wal.rotate(self.options.seed);
         let slots = self.state.slots.take_changed();
         let checkpointing = {
@@ -614,7 +618,7 @@ impl EventualCommitter {
                 self.full_until = Some(Instant::now() + self.options.full_retry);
                 tracing::warn!(detail, "the store's disk is full: writes are rejected, reads continue");
                 self.shared.cache.set_open(false);
-                WriteError::Full(detail)
+                WriteError::Full(format!("{detail}; free some disk space"))
             }
             StorageFailure::Fatal(detail) => {
                 self.fail(&detail);

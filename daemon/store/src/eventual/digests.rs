@@ -3,6 +3,8 @@
 //! A row's [`Fingerprint`] covers its stored namespace, kind, key, version and state. Evictable records are excluded, because replicas need
 //! not hold the same ones. Each namespace has its own sums in each slot, because placement decides which namespaces two daemons share.
 //!
+//! The size of each namespace is summed in the same way.
+//!
 //! The sums are kept only in memory. After an open, the committer rebuilds them from the rows, one page at a time between commits:
 //!
 //! ```text
@@ -33,14 +35,22 @@ use isochrone_ident::{Namespace, SLOTS, Slot, lock};
 use isochrone_replica::{DigestKey, Fingerprint, SlotDigest, bucket_of};
 
 use super::layers::RowLayers;
+use super::parts;
 use super::shared::EventualShared;
-use super::tables::RowTable;
-use crate::codec::{StoredRecord, fingerprint, namespace_of_row, slot_of_row, slot_range};
+use super::tables::{RowTable, record_cost};
+use crate::codec::{namespace_of_row, slot_of_row, slot_range};
 
 /// The maximum number of rows in a page. It limits a writer's wait to a millisecond if the rows are cached.
 const PAGE_ROWS_MAX: usize = 512;
 /// A page ends once it has this many bytes.
 const PAGE_BYTES: usize = 256 << 10;
+
+/// What a durable row adds to the sums.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct CountedRow {
+    pub(crate) fingerprint: Fingerprint,
+    pub(crate) cost: u64,
+}
 
 /// An amount to add to a bucket's sum. Addition wraps, so it can also subtract.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,19 +59,34 @@ pub(crate) struct BucketDifference {
     ns: Namespace,
     bucket: u8,
     by: Fingerprint,
+    cost: u64,
 }
 
 impl BucketDifference {
-    /// Returns the difference caused by changing a row's fingerprint from `old` to `new`.
-    pub(crate) fn of(slot: Slot, ns: Namespace, row: &[u8], old: Option<Fingerprint>, new: Option<Fingerprint>) -> Self {
-        let [old, new] = [old, new].map(|print| print.map_or(0, |print| print.0));
+    /// Returns the difference caused by changing a row from `old` to `new`.
+    pub(crate) fn of(slot: Slot, ns: Namespace, row: &[u8], old: Option<CountedRow>, new: Option<CountedRow>) -> Self {
+        let [old, new] = [old, new].map(|row| row.unwrap_or(CountedRow { fingerprint: Fingerprint(0), cost: 0 }));
         let bucket = bucket_of(row.get(2..).unwrap_or_default());
-        Self { slot, ns, bucket, by: Fingerprint(new.wrapping_sub(old)) }
+        Self { slot, ns, bucket, by: Fingerprint(new.fingerprint.0.wrapping_sub(old.fingerprint.0)), cost: new.cost.wrapping_sub(old.cost) }
+    }
+}
+
+/// The sums of one namespace in one slot.
+#[derive(Default)]
+struct NamespaceSums {
+    digest: SlotDigest,
+    cost: u64,
+}
+
+impl NamespaceSums {
+    fn add(&mut self, difference: &BucketDifference) {
+        self.digest.add(difference.bucket, difference.by);
+        self.cost = self.cost.wrapping_add(difference.cost);
     }
 }
 
 /// The sums of one slot.
-type ByNamespace = BTreeMap<Namespace, SlotDigest>;
+type ByNamespace = BTreeMap<Namespace, NamespaceSums>;
 
 /// The sums as readers see them. A slot has no entry for a namespace without rows in it.
 pub(crate) struct StoreDigests {
@@ -81,19 +106,26 @@ impl StoreDigests {
     /// Returns the slot's digest over the namespaces that `counts` selects.
     pub(crate) fn of_slot(&self, slot: Slot, counts: impl Fn(&Namespace) -> bool) -> SlotDigest {
         let digests = self.lock(slot);
-        let mut counted = digests.iter().filter(|(ns, _)| counts(ns)).map(|(_, digest)| digest);
+        let mut counted = digests.iter().filter(|(ns, _)| counts(ns)).map(|(_, sums)| &sums.digest);
         let mut sum = counted.next().cloned().unwrap_or_default();
         counted.for_each(|digest| sum.merge(digest));
         sum
     }
 
+    /// Adds the size of each namespace's durable records to `totals`.
+    pub(crate) fn add_costs(&self, slot: Slot, totals: &mut BTreeMap<Namespace, u64>) {
+        for (ns, sums) in &*self.lock(slot) {
+            *totals.entry(ns.clone()).or_default() += sums.cost;
+        }
+    }
+
     fn apply(&self, differences: &[BucketDifference]) {
         for difference in differences {
             let mut digests = self.lock(difference.slot);
-            if let Some(digest) = digests.get_mut(&difference.ns) {
-                digest.add(difference.bucket, difference.by);
+            if let Some(sums) = digests.get_mut(&difference.ns) {
+                sums.add(difference);
             } else {
-                digests.entry(difference.ns.clone()).or_default().add(difference.bucket, difference.by);
+                digests.entry(difference.ns.clone()).or_default().add(difference);
             }
         }
     }
@@ -200,7 +232,7 @@ impl DigestCounting {
             let page = read(shared, |layers| CountedPage::after(layers, key, &from, Some(&end)))?;
             let is_counted = |row: &Vec<u8>| self.key_for(row).is_some();
             for (row, _) in page.rows.into_iter().zip(&page.names).filter(|(_, row)| is_counted(row)) {
-                digests.entry(row.ns).or_default().add(row.bucket, row.by);
+                digests.entry(row.ns.clone()).or_default().add(&row);
             }
             next = page.last;
         }
@@ -231,7 +263,7 @@ impl CountedPage {
         let end = end.map_or(Bound::Unbounded, Bound::Excluded);
         for (count, row) in (1..).zip(layers.range(RowTable::Records, (Bound::Excluded(mark), end))?) {
             let (name, sealed) = row?;
-            page.take(key, name.value(), sealed.value());
+            bytes += page.take(layers, key, name.value(), sealed.value())?;
             bytes += name.value().len() + sealed.value().len();
             if count >= PAGE_ROWS_MAX || bytes >= PAGE_BYTES {
                 page.last = Some(name.value().to_vec());
@@ -241,13 +273,19 @@ impl CountedPage {
         Ok(page)
     }
 
-    fn take(&mut self, key: DigestKey, row: &[u8], sealed: &[u8]) {
-        let (Ok(slot), Ok(ns), Ok(_)) = (slot_of_row(row), namespace_of_row(row), StoredRecord::unseal(row, sealed)) else {
+    /// Counts a row, and returns the size of its parts.
+    fn take(&mut self, layers: &RowLayers, key: DigestKey, row: &[u8], sealed: &[u8]) -> Result<usize, redb::Error> {
+        let verified = parts::verify(layers.view(None), key, row, sealed)?;
+        let (Ok(slot), Ok(ns), Ok((stored, fingerprint))) = (slot_of_row(row), namespace_of_row(row), verified) else {
             self.corrupt += 1;
-            return;
+            return Ok(0);
         };
-        let Some(print) = fingerprint(key, row, sealed) else { return };
-        self.rows.push(BucketDifference::of(slot, ns, row, None, Some(print)));
-        self.names.push(row.to_vec());
+        let parts_cost = stored.parts().map_or(0, |parts| parts.cost);
+        if let Some(fingerprint) = fingerprint {
+            let counted = CountedRow { fingerprint, cost: record_cost(row, sealed.len()) + parts_cost };
+            self.rows.push(BucketDifference::of(slot, ns, row, None, Some(counted)));
+            self.names.push(row.to_vec());
+        }
+        Ok(parts_cost as usize)
     }
 }

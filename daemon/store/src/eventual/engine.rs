@@ -302,7 +302,7 @@ mod tests {
             wal.append(&mut frame).expect("writes");
         }
         let (engine, _) = EventualEngine::open(medium, &options()).expect("opens");
-        let facts = engine.base().expect("reads").of(RowTable::Facts).range(..).expect("reads").count();
+        let facts = engine.base().expect("reads").of(RowTable::Facts).expect("exists").range(..).expect("reads").count();
         assert_eq!(facts, 3);
     }
 

@@ -3,19 +3,12 @@
 //! A row is encoded as its table number (1 byte), a has-value flag (1 byte), the lengths of its key and value (4 bytes each, little
 //! endian), the key and the value. Later rows override earlier ones.
 //!
-//! A large set, map or register that was already logged in the same segment is logged as a patch against that version. Its table number has
-//! the [`PATCHED`] bit set, so a build without patch support rejects the log. A cleanly closed store has an empty log.
-
-use std::collections::BTreeMap;
-
-use isochrone_ident::Kind;
+//! In cluster formats 2 to 5, a large record could be logged as a *patch* against its previous version in the same segment. Its table
+//! number has the [`PATCHED`] bit set. Patches are still replayed. A cleanly closed store has an empty log.
 
 use super::layers::RowLayer;
-use super::patch;
 use super::tables::RowTable;
-use crate::codec::parse_record_row;
 use crate::log::layout::FileLayout;
-use crate::log::wal::new_frame;
 
 /// The layout of files without a header page.
 pub(crate) const LEGACY_LAYOUT: FileLayout = FileLayout { magic: *b"isoevent", log_at: 0, half_bytes: 32 << 20 };
@@ -30,10 +23,6 @@ pub(crate) fn layout_for(disk_bytes: u64) -> FileLayout {
 
 const HEAD_BYTES: usize = 10;
 const PATCHED: u8 = 0x80;
-/// Smaller records are not patched, because a frame takes a whole page anyway.
-const PATCHED_BYTES_MIN: usize = 2 << 10;
-/// Rows kept as patch bases use at most the store's memory budget divided by this.
-const MEMORY_SHARE: u64 = 64;
 
 /// Appends a layer's changes to a frame.
 pub(crate) fn append(layer: &RowLayer, frame: &mut Vec<u8>) {
@@ -76,75 +65,48 @@ pub(crate) fn read(mut body: &[u8], layer: &mut RowLayer) -> Option<()> {
     while let Some(FrameRow { table, name, value, is_patch }) = take_row(&mut body) {
         match value {
             None => layer.remove(table, name),
-            Some(value) if is_patch => layer.insert(table, name, &patch::apply(layer.value(table, name)?, value)?, false),
+            Some(value) if is_patch => layer.insert(table, name, &apply_patch(layer.value(table, name)?, value)?, false),
             Some(value) => layer.insert(table, name, value, false),
         }
     }
     body.is_empty().then_some(())
 }
 
-/// The last logged version of each large typed record in the current segment. Reset this when the segment ends or a frame fails to be
-/// written.
-#[derive(Debug, Default)]
-pub(crate) struct LoggedRecords {
-    rows: BTreeMap<Vec<u8>, Vec<u8>>,
-    bytes: usize,
-}
-
-impl LoggedRecords {
-    /// Records the segment's next frame, and returns a copy in which records are replaced by patches. Returns `None` if nothing was
-    /// replaced.
-    pub(crate) fn with_patches(&mut self, frame: &[u8], memory_bytes_max: u64) -> Option<Vec<u8>> {
-        let (mut short, mut copied) = (Vec::new(), 0);
-        let mut body = frame.get(new_frame().len()..)?;
-        while let (start, Some(row)) = (frame.len() - body.len(), take_row(&mut body)) {
-            let Some(patch) = self.record_row(&row, memory_bytes_max / MEMORY_SHARE) else { continue };
-            short.extend_from_slice(&frame[copied..start]);
-            let head = short.len();
-            append_row(row.table, row.name, Some(&patch), &mut short);
-            short[head] |= PATCHED;
-            copied = frame.len() - body.len();
-        }
-        (copied > 0).then(|| [&short, &frame[copied..]].concat())
+/// A patch is a postcard-encoded sequence of steps. Each has bytes to insert, and the offset and length of a range to copy from `old`.
+fn apply_patch(old: &[u8], patch: &[u8]) -> Option<Vec<u8>> {
+    let mut new = Vec::with_capacity(old.len() + patch.len());
+    for (literal, from, count) in postcard::from_bytes::<Vec<(&[u8], usize, usize)>>(patch).ok()? {
+        new.extend_from_slice(literal);
+        new.extend_from_slice(old.get(from..)?.get(..count)?);
     }
-
-    /// Records one row, and returns its patch if it has one.
-    fn record_row(&mut self, row: &FrameRow<'_>, bytes_max: u64) -> Option<Vec<u8>> {
-        if !matches!(row.table, RowTable::Records) {
-            return None;
-        }
-        let before = self.rows.remove(row.name);
-        self.bytes -= before.as_ref().map_or(0, Vec::len);
-        let value = row.value.filter(|value| value.len() >= PATCHED_BYTES_MIN)?;
-        if (self.bytes + value.len()) as u64 <= bytes_max && parse_record_row(row.name).is_ok_and(|(_, _, kind, _)| kind != Kind::Value) {
-            self.bytes += value.len();
-            self.rows.insert(row.name.to_vec(), value.to_vec());
-        }
-        patch::between(&before?, value)
-    }
+    Some(new)
 }
 
 #[cfg(test)]
 mod tests {
-    use isochrone_ident::{Namespace, Slot};
-
     use super::*;
-    use crate::codec::record_row;
+
+    fn replayed(patch: &[u8]) -> Option<Vec<u8>> {
+        let mut frame = Vec::new();
+        append_row(RowTable::Records, b"set", Some(b"abcdef"), &mut frame);
+        let second = frame.len();
+        append_row(RowTable::Records, b"set", Some(patch), &mut frame);
+        frame[second] |= PATCHED;
+        let mut layer = RowLayer::default();
+        read(&frame, &mut layer)?;
+        layer.value(RowTable::Records, b"set").map(<[u8]>::to_vec)
+    }
 
     #[test]
-    fn a_set_that_grows_is_logged_whole_once_and_again_after_its_removal() {
-        let (mut name, mut logged, mut replayed) = (Vec::new(), LoggedRecords::default(), RowLayer::default());
-        record_row(Slot::of_hash(1), &Namespace::new("data").expect("a name"), Kind::Set, b"s", &mut name);
-        let is_short = [Some(5000_u32), Some(5001), Some(5002), None, Some(5003)].map(|members| {
-            let value: Option<Vec<u8>> = members.map(|members| (0..members).flat_map(u32::to_le_bytes).collect());
-            let mut frame = new_frame();
-            append_row(RowTable::Records, &name, value.as_deref(), &mut frame);
-            append_row(RowTable::Facts, b"behind", Some(b"it"), &mut frame);
-            let frame = logged.with_patches(&frame, 16 << 20).unwrap_or(frame);
-            read(&frame[new_frame().len()..], &mut replayed).expect("reads back");
-            assert_eq!(replayed.value(RowTable::Records, &name), value.as_deref());
-            frame.len() < 200
-        });
-        assert_eq!(is_short, [false, true, true, true, false]);
+    fn a_patch_of_an_earlier_release_is_replayed() {
+        assert_eq!(replayed(b"\x02\x01X\x01\x03\x02YZ\x00\x00").as_deref(), Some(b"XbcdYZ".as_slice()));
+        assert_eq!(replayed(b"\x01\x01X\x05\x03"), None, "it copies beyond the old value");
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn no_patch_panics(patch: Vec<u8>) {
+            let _ = replayed(&patch);
+        }
     }
 }

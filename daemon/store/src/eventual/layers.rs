@@ -17,9 +17,9 @@ use std::iter::Peekable;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use redb::{AccessGuard, Range, ReadOnlyTable, ReadableTable};
+use redb::{AccessGuard, Range, ReadableTable};
 
-use super::tables::{BaseTables, RowTable, TABLES};
+use super::tables::{BaseTable, BaseTables, RowTable, TABLES};
 
 /// A row's memory overhead: one allocation and its share of a B-tree node, which holds most keys inline.
 const ROW_OVERHEAD_BYTES: u64 = 128;
@@ -248,7 +248,7 @@ impl RowLayers {
         self.view(Some(batch))
     }
 
-    const fn view<'v>(&'v self, batch: Option<&'v RowLayer>) -> RowView<'v> {
+    pub(crate) const fn view<'v>(&'v self, batch: Option<&'v RowLayer>) -> RowView<'v> {
         RowView { batch, layers: self }
     }
 }
@@ -265,7 +265,7 @@ impl<'v> RowView<'v> {
         [self.batch, Some(&self.layers.fresh), self.layers.checkpointing.as_deref()].into_iter().flatten()
     }
 
-    fn table(self, table: RowTable) -> Result<&'v ReadOnlyTable<&'static [u8], &'static [u8]>, redb::Error> {
+    fn table(self, table: RowTable) -> Result<Option<&'v BaseTable>, redb::Error> {
         self.layers.base.as_ref().map(|base| base.of(table)).ok_or(redb::Error::DatabaseClosed)
     }
 
@@ -273,7 +273,7 @@ impl<'v> RowView<'v> {
         let known = RowName::of(name);
         match self.held().find_map(|layer| layer.get(table, &known)) {
             Some(layered) => Ok(layered.map(FoundBytes::Held)),
-            None => Ok(self.table(table)?.get(name)?.map(FoundBytes::Paged)),
+            None => Ok(self.table(table)?.map(|table| table.get(name)).transpose()?.flatten().map(FoundBytes::Paged)),
         }
     }
 
@@ -282,7 +282,7 @@ impl<'v> RowView<'v> {
             return Ok(RowWalk { held: Vec::new(), paged: None, next: None });
         }
         let held = self.held().map(|layer| layer.range(table, bounds).peekable()).collect();
-        let mut walk = RowWalk { held, paged: Some(self.table(table)?.range(bounds)?), next: None };
+        let mut walk = RowWalk { held, paged: self.table(table)?.map(|table| table.range(bounds)).transpose()?, next: None };
         walk.next_table_row()?;
         Ok(walk)
     }

@@ -15,7 +15,7 @@ pub(crate) mod listing;
 pub(crate) mod losses;
 pub(crate) mod memory;
 pub(crate) mod meters;
-pub(crate) mod patch;
+pub(crate) mod parts;
 pub(crate) mod scans;
 pub(crate) mod shared;
 pub(crate) mod stats;

@@ -9,6 +9,7 @@ use isochrone_replica::{Entry, Sequence};
 use super::cache::{EntryHead, SweepFilter};
 use super::listing::{Listed, Listing, LogPage, Logged, Page};
 use super::memory::BorrowedName;
+use super::parts;
 use super::tables::{RowTable, number_of};
 use super::write_set::RequestKey;
 use crate::codec::{StoredOperation, StoredRecord, name_row, parse_name_row, parse_record_row, record_row, slot_of_row, slot_range};
@@ -94,7 +95,7 @@ impl Store {
 
     pub(crate) fn listed(&self, slot: Slot, (ns, kind): (&Namespace, Kind), key: &Key) -> Result<Option<Listed>, ReadError> {
         let in_cache = || self.shared.cache.head(slot, BorrowedName::new(ns, kind, key.as_bytes()));
-        let head = match self.find(slot, (ns, kind, key.as_bytes()), in_cache, |stored| Ok(EntryHead::of(&stored))) {
+        let head = match self.find(slot, (ns, kind, key.as_bytes()), in_cache, |_, stored| Ok(Ok(EntryHead::of(stored)))) {
             Err(ReadError::Corrupt { .. }) => None,
             found => found?,
         };
@@ -136,7 +137,14 @@ impl Store {
                 let (name, sealed) = row.map_err(|error| self.disk_error(&error))?;
                 let Ok((_, ns, kind, key)) = parse_record_row(name.value()) else { continue };
                 let at = (ns.clone(), kind, key.clone());
-                match StoredRecord::unseal(name.value(), sealed.value()).and_then(|stored| stored.to_record()) {
+                let loaded = match StoredRecord::unseal(name.value(), sealed.value()) {
+                    Ok(stored) => {
+                        bytes += stored.parts().map_or(0, |parts| parts.cost as usize);
+                        parts::load(layers.view(None), &stored).map_err(|error| self.disk_error(&error))?
+                    }
+                    Err(corrupt) => Err(corrupt),
+                };
+                match loaded {
                     Ok(record) => page.entries.push(Entry { ns, kind, key, record }),
                     Err(_) => drop(self.corrupt_record(&ns, kind, key.as_bytes())),
                 }

@@ -1,9 +1,10 @@
 //! The state shared by readers and the committer.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use isochrone_ident::{SLOTS, Slot, lock};
+use isochrone_ident::{Namespace, SLOTS, Slot, lock};
 
 use super::cache::Cache;
 use super::digests::StoreDigests;
@@ -35,8 +36,8 @@ pub(crate) struct EventualShared {
     pub(crate) medium: Medium,
     /// Set when redb rejects reads after an I/O error.
     pub(crate) reopen_wanted: AtomicBool,
-    /// Whether the write-ahead log may hold patches.
-    pub(crate) may_patch: AtomicBool,
+    /// Whether a large record may be stored apart from its version and deadline.
+    pub(crate) may_split: AtomicBool,
     /// Whether evictable keys are written to the cache, and not to the tables.
     pub(crate) may_cache: AtomicBool,
     /// Whether to migrate the tables' evictable keys even before the cache is used.
@@ -44,6 +45,8 @@ pub(crate) struct EventualShared {
     /// The sequence number up to which the operation log may be trimmed.
     pub(crate) trim_through: AtomicU64,
     pub(crate) queue_bytes: AtomicU64,
+    /// The cache entries that were evicted before their deadline.
+    pub(crate) evictions: Mutex<BTreeMap<Namespace, u64>>,
     /// A lock-free copy of the value in `stats`, because every write reads it.
     pub(crate) log_bytes: AtomicU64,
     stats: Mutex<Stats>,
@@ -69,11 +72,12 @@ impl EventualShared {
             wall: Arc::clone(&options.wall),
             medium,
             reopen_wanted: AtomicBool::new(false),
-            may_patch: AtomicBool::new(true),
+            may_split: AtomicBool::new(true),
             may_cache: AtomicBool::new(true),
             wants_migration: AtomicBool::new(false),
             trim_through: AtomicU64::new(0),
             queue_bytes: AtomicU64::new(0),
+            evictions: Mutex::default(),
             log_bytes: AtomicU64::new(0),
             stats: Mutex::default(),
             slots: (0..SLOTS).map(|_| (AtomicU64::new(0), AtomicU64::new(0))).collect(),

@@ -13,14 +13,15 @@ use super::cache::{CacheKeeper, CachedRecord};
 use super::committer::EventualCommitter;
 use super::engine::EventualEngine;
 use super::job::{CommitJob, CommitListener, ForgottenRecord, QueuePermit};
-use super::layers::RowLayers;
+use super::layers::{RowLayers, RowView};
 use super::memory::BorrowedName;
+use super::parts::{self, Checked};
 use super::shared::EventualShared;
 use super::stats::{SlotTotals, Stats};
 use super::tables::RowTable;
-use super::work::{CLEANUP_ROWS_MAX, CommitterState};
+use super::work::CommitterState;
 use super::write_set::{Committed, FactKey, RequestKey, WriteSet};
-use crate::codec::{CorruptBytes, StoredFact, StoredRecord, StoredResponse, record_row, unseal};
+use crate::codec::{StoredFact, StoredRecord, StoredResponse, record_row, unseal};
 use crate::{Driver, Medium, Observer, OnEnded, OpenError, ReadError, StoreOptions, WriteError};
 
 /// One daemon's store for eventual keys. Clones share it. It closes when the last clone is dropped, or on [`Store::close`].
@@ -110,7 +111,7 @@ impl Store {
         loop {
             let count = self.submit(|reply| CommitJob::DropOfSlot { slot, reply }).await?;
             dropped += count;
-            if count < CLEANUP_ROWS_MAX as u64 {
+            if count == 0 {
                 return Ok(dropped);
             }
         }
@@ -174,7 +175,7 @@ impl Store {
             Some(record) => Some(record),
             None => {
                 let in_cache = || self.shared.cache.get(slot, name, &missed)?.into_record();
-                self.find_in_tables(slot, (ns, kind, key), |stored| stored.to_record())?.or_else(in_cache)
+                self.find_in_tables(slot, (ns, kind, key), parts::load)?.or_else(in_cache)
             }
         };
         memory.fill(ticket, name, record.as_ref());
@@ -187,7 +188,7 @@ impl Store {
     /// [`ReadError`].
     pub fn causes(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<Option<Arc<Causes>>, ReadError> {
         let in_cache = || self.shared.cache.peek(slot, BorrowedName::new(ns, kind, key)).map(CachedRecord::into_causes);
-        Ok(self.find(slot, (ns, kind, key), in_cache, |stored| Ok(stored.causes))?.flatten())
+        Ok(self.find(slot, (ns, kind, key), in_cache, |_, stored| Ok(Ok(stored.causes.clone())))?.flatten())
     }
 
     /// Looks for a key in the cache and in the tables. A key that moves enters one before it leaves the other, so after missing it in
@@ -197,7 +198,7 @@ impl Store {
         slot: Slot,
         name: (&Namespace, Kind, &[u8]),
         in_cache: impl Fn() -> Option<T>,
-        of_row: impl Fn(StoredRecord<'_>) -> Result<T, CorruptBytes>,
+        of_row: impl Fn(RowView<'_>, &StoredRecord<'_>) -> Checked<T>,
     ) -> Result<Option<T>, ReadError> {
         match in_cache() {
             Some(found) => Ok(Some(found)),
@@ -209,14 +210,16 @@ impl Store {
         &self,
         slot: Slot,
         (ns, kind, key): (&Namespace, Kind, &[u8]),
-        of_row: impl Fn(StoredRecord<'_>) -> Result<T, CorruptBytes>,
+        of_row: impl Fn(RowView<'_>, &StoredRecord<'_>) -> Checked<T>,
     ) -> Result<Option<T>, ReadError> {
         let mut row = Vec::with_capacity(3 + ns.as_str().len() + key.len());
         record_row(slot, ns, kind, key, &mut row);
         self.shared.read(|layers| {
             let found = layers.get(RowTable::Records, &row).map_err(|error| self.disk_error(&error))?;
-            let found = found.map(|found| StoredRecord::unseal(&row, found.value()).and_then(&of_row)).transpose();
-            found.map_err(|_| self.corrupt_record(ns, kind, key))
+            let Some(found) = found else { return Ok(None) };
+            let stored = StoredRecord::unseal(&row, found.value()).map_err(|_| self.corrupt_record(ns, kind, key))?;
+            let result = of_row(layers.view(None), &stored).map_err(|error| self.disk_error(&error))?;
+            result.map(Some).map_err(|_| self.corrupt_record(ns, kind, key))
         })
     }
 
@@ -259,11 +262,9 @@ impl Store {
         })
     }
 
-    /// Sets whether later commits may log a large set, map or register as a patch, which the first release cannot replay. The default is
-    /// true.
-    pub fn allow_patches(&self, is_allowed: bool) {
-        self.shared.may_patch.store(is_allowed, Ordering::Relaxed);
-    }
+    /// Has no effect.
+    #[deprecated(since = "0.5.0", note = "large records are stored by element, and the write-ahead log gets no patches")]
+    pub fn allow_patches(&self, _is_allowed: bool) {}
 
     /// Allows the operation log to be trimmed up to `through`, because every replica has those entries. Later commits do the trimming. The
     /// bound never decreases.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use isochrone_ident::{SLOTS, Slot};
-use redb::{Database, ReadOnlyTable, ReadableDatabase, TableDefinition};
+use redb::{Database, ReadOnlyTable, ReadableDatabase, TableDefinition, TableError};
 use serde::{Deserialize, Serialize};
 
 use super::layers::RowLayers;
@@ -11,7 +11,7 @@ use super::stats::SlotTotals;
 use crate::codec::{CorruptBytes, seal, unseal};
 
 /// How many tables there are.
-pub(crate) const TABLES: usize = 8;
+pub(crate) const TABLES: usize = 9;
 
 /// A table, which maps byte keys to byte values. WAL frames identify a table by its index here. Integers in keys are big endian.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,11 +33,13 @@ pub(crate) enum RowTable {
     Facts,
     /// Slot -> sealed totals, and `ledger` -> the sealed totals of the whole store.
     Sums,
+    /// Id, name -> one part of a split record. Since cluster format 6.
+    Parts,
 }
 
 impl RowTable {
     pub(crate) const ALL: [Self; TABLES] =
-        [Self::Records, Self::Names, Self::Log, Self::Evictable, Self::Answers, Self::Expiry, Self::Facts, Self::Sums];
+        [Self::Records, Self::Names, Self::Log, Self::Evictable, Self::Answers, Self::Expiry, Self::Facts, Self::Sums, Self::Parts];
 
     pub(crate) const fn definition(self) -> TableDefinition<'static, &'static [u8], &'static [u8]> {
         TableDefinition::new(match self {
@@ -49,6 +51,7 @@ impl RowTable {
             Self::Expiry => "expiry",
             Self::Facts => "facts",
             Self::Sums => "sums",
+            Self::Parts => "parts",
         })
     }
 }
@@ -76,6 +79,11 @@ pub(crate) fn record_cost(row: &[u8], sealed_bytes: usize) -> u64 {
     (row.len() + sealed_bytes + names + 2) as u64 + 2 * ROW_OVERHEAD_BYTES
 }
 
+/// The bytes that a part of a record counts against the budget.
+pub(crate) const fn part_cost(row: &[u8], value: &[u8]) -> u64 {
+    (row.len() + value.len()) as u64 + ROW_OVERHEAD_BYTES
+}
+
 /// The bytes that an operation log row counts against the budget.
 pub(crate) fn log_cost(sealed_bytes: usize) -> u64 {
     8 + sealed_bytes as u64 + ROW_OVERHEAD_BYTES
@@ -90,6 +98,7 @@ pub(crate) fn response_cost(row: &[u8], sealed_bytes: usize) -> u64 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct EventualLedger {
     pub(crate) last_sequence: u64,
+    /// The last position in the eviction order, or id of a record's parts.
     pub(crate) last_insertion: u64,
     pub(crate) keys: u64,
     pub(crate) bytes: u64,
@@ -167,16 +176,22 @@ pub(crate) fn write_sums((ledger, slots): EventualSums<'_>, mut write: impl FnMu
 }
 
 /// A snapshot of the tables as of the last checkpoint.
-pub(crate) struct BaseTables(Vec<ReadOnlyTable<&'static [u8], &'static [u8]>>);
+pub(crate) struct BaseTables(Vec<Option<BaseTable>>);
+
+pub(crate) type BaseTable = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 impl BaseTables {
     pub(crate) fn read(database: &Database) -> Result<Self, redb::Error> {
         let read = database.begin_read()?;
-        let tables = RowTable::ALL.iter().map(|table| read.open_table(table.definition()));
-        Ok(Self(tables.collect::<Result<_, _>>()?))
+        let tables = RowTable::ALL.map(|table| match read.open_table(table.definition()) {
+            Err(TableError::TableDoesNotExist(_)) if table == RowTable::Parts => Ok(None),
+            opened => opened.map(Some),
+        });
+        Ok(Self(tables.into_iter().collect::<Result<_, _>>()?))
     }
 
-    pub(crate) fn of(&self, table: RowTable) -> &ReadOnlyTable<&'static [u8], &'static [u8]> {
-        &self.0[table as usize]
+    /// A store of an earlier release has no `parts` table until its next checkpoint.
+    pub(crate) fn of(&self, table: RowTable) -> Option<&BaseTable> {
+        self.0[table as usize].as_ref()
     }
 }

@@ -9,7 +9,7 @@ use isochrone_config::Retention;
 use isochrone_gossip::{Call, Traffic};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId};
 use isochrone_replica::internal::{oldest_write, stub_through};
-use isochrone_replica::{Record, supersedes};
+use isochrone_replica::{Record, is_object_version, supersedes};
 use isochrone_store::WriteError;
 use isochrone_store::internal::ReplicaStore;
 use serde::de::DeserializeOwned;
@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use super::Revalidation;
 use super::listing::{KEYS_AT_ONCE, RevalidationRequest, VersionPage, VersionQuery};
 use crate::cluster::view::ClusterView;
+use crate::eventual::announcements::is_announced;
 use crate::eventual::losses::unconfirmed_through;
 use crate::eventual::pull::RecordName;
 use crate::wire;
@@ -119,7 +120,7 @@ impl Revalidation {
             tally.compared += page.rows.len() as u64;
             let requester = Arc::clone(self);
             let asked = query.clone();
-            let differences = self.local.run_blocking(move || requester.differences(&asked, &page, cause)).await?;
+            let differences = self.local.run_blocking(move || requester.differences(peer, &asked, &page, cause)).await?;
             for keys in differences.to_evict.chunks(KEYS_AT_ONCE) {
                 tally.evicted += self.states.evict(keys).await?;
             }
@@ -135,9 +136,10 @@ impl Revalidation {
         }
     }
 
-    fn differences(&self, query: &VersionQuery, page: &VersionPage, cause: Cause) -> Result<Differences, ExchangeError> {
+    fn differences(&self, peer: NodeId, query: &VersionQuery, page: &VersionPage, cause: Cause) -> Result<Differences, ExchangeError> {
         let VersionQuery { ns, kind, since, .. } = query;
         let view = self.local.view.load_full();
+        let is_announced = is_announced(&self.local, &view, ns) && !view.neighbours.contains(&peer);
         let mut differences = Differences { to_evict: self.unconfirmed(query, page)?, ..Differences::default() };
         for (key, row) in page.rows.iter().filter(|(_, row)| row.version.hlc > *since) {
             let slot = ClusterView::slot(ns, key.as_bytes());
@@ -155,6 +157,11 @@ impl Revalidation {
             let listed = ListedKey { name, written_at: row.version.hlc, has_contents: row.oldest.is_some() };
             if cause != Cause::Repair && row.requesters_write.is_some_and(|at| *since < at && at < self.started) {
                 differences.to_recover.push(listed);
+            } else if held.is_none() && listed.has_contents && is_announced && !is_object_version(row.version) {
+                // This region does not use the value (C8).
+                if is_replica && cause != Cause::Repair {
+                    self.store.record_loss(slot, row.version.hlc);
+                }
             } else if is_replica && (held.is_some() || (cause != Cause::Repair && row.version.hlc > self.store.lost_through(slot))) {
                 differences.to_pull.push(listed);
             }

@@ -30,6 +30,9 @@ const CHECKSUM_BYTES: usize = 8;
 /// The number of a cache file. Numbers are not reused.
 pub(crate) type FileId = NonZeroU32;
 
+/// The file and the ordinal of a record.
+pub(super) type RecordId = (FileId, u32);
+
 /// Where a record's value is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Location {
@@ -40,8 +43,19 @@ pub(super) struct Location {
     pub(super) length: u32,
 }
 
-/// A record without its value.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+impl Location {
+    /// Stands for a record of which only the live bit is needed.
+    pub(super) const fn of((file, ordinal): RecordId) -> Self {
+        Self { file, ordinal, offset: 0, length: 0 }
+    }
+
+    pub(super) const fn id(self) -> RecordId {
+        (self.file, self.ordinal)
+    }
+}
+
+/// A record without its value. Its encoding is part of a [`Touch`](super::touch::Touch).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EntryHead {
     pub(crate) version: Version,
     pub(crate) is_live: bool,

@@ -2,9 +2,12 @@
 
 use std::ops::Range;
 
+use bytes::Bytes;
 use isochrone_ident::{Hlc, Kind, Slot, Version, WallMicros};
 use isochrone_replica::internal::oldest_write;
 use isochrone_replica::{Live, Record, State, is_object_version};
+use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::block::{EntryHead, Location};
 use super::policies::CachePolicy;
@@ -15,7 +18,7 @@ use crate::eventual::memory::{BorrowedName, CopyArena, CopyHandle, reserve_one};
 
 /// The number of tags compared at a time.
 const TAGS_AT_ONCE: usize = 32;
-/// With more entries, a binary search is faster than a scan of the tags.
+/// With more entries, a binary search is faster than a scan of the tags, so they are kept sorted.
 const TAG_SCAN_MAX: usize = 4096;
 /// An entry's memory beyond what its copy counts: the rest of its state, its tickets and its ghost.
 const STATE_BYTES: u64 = 8;
@@ -114,13 +117,36 @@ pub(super) fn second_of(time: WallMicros) -> u32 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Ticket {
     pub(super) slot: Slot,
-    tag: u16,
+    pub(super) tag: u16,
     stamp: u8,
 }
 
-/// Entries sorted by name, for listings. A lookup scans the contiguous array of tags, because each name comparison would follow a pointer.
+/// What memory has of a flushed entry.
+#[derive(Debug, Clone)]
+pub(super) struct FlushedEntry {
+    pub(super) head: EntryHead,
+    pub(super) location: Location,
+    /// The encoded [`Touch`](super::touch::Touch), or nothing. If there is one, `head` is newer than the record in the file.
+    pub(super) touch: Bytes,
+}
+
+impl FlushedEntry {
+    pub(super) const fn new(head: EntryHead, location: Location) -> Self {
+        Self { head, location, touch: Bytes::new() }
+    }
+}
+
+/// The live record of a flushed entry that has been overwritten.
+struct OutdatedRecord {
+    /// The entry's tag and stamp.
+    entry: (u16, u8),
+    flushed: FlushedEntry,
+}
+
+/// A slot's entries. A lookup scans the contiguous array of tags, because each name comparison would follow a pointer. For the same reason
+/// new entries are appended, and sorted only when a listing needs that. Most are evicted before.
 ///
-/// Positions change whenever an entry is inserted or removed.
+/// Positions change whenever an entry is inserted or removed, and at the next sort after an insertion.
 #[derive(Default)]
 pub(super) struct SlotEntries {
     /// A dirty entry's record, or a flushed entry's [`placeholder`].
@@ -129,8 +155,12 @@ pub(super) struct SlotEntries {
     tags: Vec<u16>,
     states: Vec<EntryState>,
     arena: CopyArena,
-    /// The live records of flushed entries that have been overwritten, by tag and stamp. The next commit kills them.
-    outdated: Vec<((u16, u8), Location)>,
+    /// The next commit kills these, or touches them.
+    outdated: Vec<OutdatedRecord>,
+    /// The entries before this position are sorted by name.
+    sorted: usize,
+    /// The hash of the namespace and kind that all entries have. `None` if they may differ.
+    key_space: Option<u64>,
     usage: CacheUsage,
     next_stamp: u8,
 }
@@ -184,31 +214,51 @@ impl SlotEntries {
         touch([self.tags.first().copied(), self.tags.get(self.tags.len() / 2).copied(), self.tags.last().copied()]);
     }
 
-    /// The copy that a lookup would compare first. Its state is loaded too.
-    pub(super) fn likely_copy(&self, name: BorrowedName<'_>) -> Option<(&CopyArena, &CopyHandle)> {
-        let position = self.find_by_tag(name.tag(), |_| true)?;
-        touch([self.states[position].flags]);
+    /// The entry that a lookup would compare first.
+    pub(super) fn likely_position(&self, tag: u16) -> Option<usize> {
+        self.find_by_tag(tag, |_| true)
+    }
+
+    /// Returns an entry's copy for prefetching, and loads its state.
+    pub(super) fn copy_to_prefetch(&self, position: usize) -> Option<(&CopyArena, &CopyHandle)> {
+        touch([self.states.get(position)?.flags]);
         Some((&self.arena, &self.copies[position]))
     }
 
-    /// Returns the first position whose name is not less than `name`.
-    pub(super) fn start(&self, name: BorrowedName<'_>) -> usize {
-        self.partition_point(|held| held < name)
-    }
-
-    /// Returns the positions of the entries that have the namespace and kind of `name`.
-    pub(super) fn range_of(&self, name: BorrowedName<'_>) -> Range<usize> {
-        let order = |held: BorrowedName<'_>| (held.ns, held.kind).cmp(&(name.ns, name.kind));
-        // Most slots have nothing else, and a search would miss the processor's cache at each step.
-        if self.len() > 0 && order(self.name_at(0)).is_eq() && order(self.name_at(self.len() - 1)).is_eq() {
-            return 0..self.len();
-        }
-        self.partition_point(|held| order(held).is_lt())..self.partition_point(|held| order(held).is_le())
-    }
-
-    /// Returns the first position whose name `is_before` rejects.
-    pub(super) fn partition_point(&self, is_before: impl Fn(BorrowedName<'_>) -> bool) -> usize {
+    /// Sorts the entries, and returns the first position whose name `is_before` rejects.
+    pub(super) fn partition_point(&mut self, is_before: impl Fn(BorrowedName<'_>) -> bool) -> usize {
+        self.sort();
         self.copies.partition_point(|copy| is_before(self.arena.name(*copy)))
+    }
+
+    fn sort(&mut self) {
+        for next in self.sorted..self.len() {
+            let name = self.name_at(next);
+            let position = self.copies[..next].partition_point(|copy| self.arena.name(*copy) < name);
+            self.copies[position..=next].rotate_right(1);
+            self.tags[position..=next].rotate_right(1);
+            self.states[position..=next].rotate_right(1);
+        }
+        self.sorted = self.len();
+    }
+
+    /// Returns the positions of each namespace and kind, in order. Most slots have only one, and are not sorted for that.
+    pub(super) fn key_spaces(&mut self) -> SmallVec<[Range<usize>; 2]> {
+        if self.key_space.is_none() {
+            self.sort();
+        }
+        let mut ranges = SmallVec::new();
+        let mut start = 0;
+        while start < self.len() {
+            let is_same = |copy: &CopyHandle| {
+                let [first, name] = [self.name_at(start), self.arena.name(*copy)];
+                (first.ns, first.kind) == (name.ns, name.kind)
+            };
+            let end = if self.key_space.is_some() { self.len() } else { start + self.copies[start..].partition_point(is_same) };
+            ranges.push(start..end);
+            start = end;
+        }
+        ranges
     }
 
     pub(super) fn name_at(&self, position: usize) -> BorrowedName<'_> {
@@ -221,7 +271,7 @@ impl SlotEntries {
     }
 
     /// Returns what memory has of a flushed entry, or `None` for a dirty one.
-    pub(super) fn flushed_at(&self, position: usize) -> Option<(EntryHead, Location)> {
+    pub(super) fn flushed_at(&self, position: usize) -> Option<FlushedEntry> {
         if !self.has(position, EntryFlags::FLUSHED) {
             return None;
         }
@@ -230,25 +280,30 @@ impl SlotEntries {
 
     pub(super) fn head_at(&self, position: usize) -> Option<EntryHead> {
         match self.flushed_at(position) {
-            Some((head, _)) => Some(head),
+            Some(flushed) => Some(flushed.head),
             None => Some(EntryHead::of(&StoredRecord::of(&self.copy_at(position)?, None))),
         }
     }
 
     /// The entry's live record in a cache file, which is outdated if the entry is dirty.
     pub(super) fn location_at(&self, position: usize) -> Option<Location> {
-        let outdated = || Some(self.outdated[self.outdated_index(position)?].1);
-        self.flushed_at(position).map(|(_, location)| location).or_else(outdated)
+        let outdated = || Some(self.outdated_at(position)?.location);
+        self.flushed_at(position).map(|flushed| flushed.location).or_else(outdated)
+    }
+
+    pub(super) fn outdated_at(&self, position: usize) -> Option<&FlushedEntry> {
+        Some(&self.outdated[self.outdated_index(position)?].flushed)
     }
 
     fn outdated_index(&self, position: usize) -> Option<usize> {
-        self.outdated.iter().position(|(id, _)| *id == (self.tags[position], self.states[position].stamp))
+        self.outdated.iter().position(|outdated| outdated.entry == (self.tags[position], self.states[position].stamp))
     }
 
-    /// Sets a dirty entry's outdated record, and returns the previous one.
-    pub(super) fn replace_outdated(&mut self, position: usize, location: Option<Location>) -> Option<Location> {
-        let previous = self.outdated_index(position).map(|index| self.outdated.swap_remove(index).1);
-        self.outdated.extend(location.map(|location| ((self.tags[position], self.states[position].stamp), location)));
+    /// Sets a dirty entry's outdated record, and returns the location of the previous one.
+    pub(super) fn replace_outdated(&mut self, position: usize, flushed: Option<FlushedEntry>) -> Option<Location> {
+        let previous = self.outdated_index(position).map(|index| self.outdated.swap_remove(index).flushed.location);
+        let entry = (self.tags[position], self.states[position].stamp);
+        self.outdated.extend(flushed.map(|flushed| OutdatedRecord { entry, flushed }));
         previous
     }
 
@@ -263,7 +318,7 @@ impl SlotEntries {
             return version.hlc;
         }
         let oldest = match self.flushed_at(position) {
-            Some((head, _)) => head.oldest,
+            Some(flushed) => flushed.head.oldest,
             None => self.copy_at(position).as_ref().and_then(oldest_write),
         };
         oldest.unwrap_or(version.hlc)
@@ -277,6 +332,10 @@ impl SlotEntries {
         &self.states
     }
 
+    pub(super) fn cost_of(&self, positions: Range<usize>) -> u64 {
+        self.states[positions].iter().map(|state| u64::from(state.cost)).sum()
+    }
+
     pub(super) fn state_mut(&mut self, position: usize) -> &mut EntryState {
         &mut self.states[position]
     }
@@ -284,9 +343,9 @@ impl SlotEntries {
     /// Stores a dirty record. `held` is the position of the entry with this name, if there is one. Returns `None` if the name is too long.
     pub(super) fn put_dirty(&mut self, held: Option<usize>, name: BorrowedName<'_>, record: &Record) -> Option<usize> {
         if let Some(position) = held
-            && let Some((_, location)) = self.flushed_at(position)
+            && let Some(flushed) = self.flushed_at(position)
         {
-            self.replace_outdated(position, Some(location));
+            self.replace_outdated(position, Some(flushed));
         }
         let position = self.put_copy(held, name, record)?;
         let state = &mut self.states[position];
@@ -299,11 +358,12 @@ impl SlotEntries {
     }
 
     /// Like [`Self::put_dirty`], for a record that is in a cache file. The caller kills the record that the entry had.
-    pub(super) fn put_flushed(&mut self, held: Option<usize>, name: BorrowedName<'_>, head: &EntryHead, at: Location) -> Option<usize> {
-        let position = self.put_copy(held, name, &placeholder(head, at))?;
+    pub(super) fn put_flushed(&mut self, held: Option<usize>, name: BorrowedName<'_>, flushed: &FlushedEntry) -> Option<usize> {
+        let FlushedEntry { head, location, .. } = flushed;
+        let position = self.put_copy(held, name, &placeholder(flushed))?;
         self.replace_outdated(position, None);
         let state = &mut self.states[position];
-        state.describe(name.kind, head.is_live, head.expires_at, name.key.len() + at.length as usize + HEAD_BYTES);
+        state.describe(name.kind, head.is_live, head.expires_at, name.key.len() + location.length as usize + HEAD_BYTES);
         state.flags.set(EntryFlags::FLUSHED, true);
         self.count(position, u64::wrapping_add);
         Some(position)
@@ -320,14 +380,15 @@ impl SlotEntries {
         let copy = self.arena.insert(name, Some(record))?;
         let tag = name.tag();
         let stamp = self.unused_stamp(tag);
-        let position = self.start(name);
+        let key_space = Some(xxh3_64_with_seed(name.ns, name.kind.into()));
+        self.key_space = if self.copies.is_empty() || self.key_space == key_space { key_space } else { None };
         reserve_one(&mut self.copies);
         reserve_one(&mut self.tags);
         reserve_one(&mut self.states);
-        self.copies.insert(position, copy);
-        self.tags.insert(position, tag);
-        self.states.insert(position, EntryState { stamp, ..EntryState::default() });
-        Some(position)
+        self.copies.push(copy);
+        self.tags.push(tag);
+        self.states.push(EntryState { stamp, ..EntryState::default() });
+        Some(if self.len() > TAG_SCAN_MAX { self.partition_point(|held| held < name) } else { self.len() - 1 })
     }
 
     /// Returns a stamp that no entry with this tag has, unless there are 256 of them.
@@ -362,6 +423,7 @@ impl SlotEntries {
         self.arena.compact(self.copies.iter_mut());
         self.tags.remove(position);
         self.states.remove(position);
+        self.sorted -= usize::from(position < self.sorted);
         if self.copies.len() < self.copies.capacity() / 4 {
             let capacity = self.copies.len() * 2;
             self.copies.shrink_to(capacity);
@@ -397,16 +459,18 @@ impl SlotEntries {
 }
 
 /// Encodes a flushed entry as a record that the arena can pack. Its value has the fields for which a record has no place.
-fn placeholder(head: &EntryHead, at: Location) -> Record {
+fn placeholder(FlushedEntry { head, location, touch }: &FlushedEntry) -> Record {
     let mut value = Vec::with_capacity(PLACEHOLDER_BYTES_MAX);
-    encode_into(&(head.is_live, head.value_bytes, head.oldest, at), &mut value);
+    encode_into(&(head.is_live, head.value_bytes, head.oldest, location), &mut value);
+    value.extend_from_slice(touch);
     Record::live(head.version, Live { value: value.into(), content_type: None, expires_at: head.expires_at })
 }
 
-fn parse_placeholder(record: &Record) -> Option<(EntryHead, Location)> {
+fn parse_placeholder(record: &Record) -> Option<FlushedEntry> {
     let State::Live(live) = &record.state else { return None };
-    let (is_live, value_bytes, oldest, at) = postcard::from_bytes(&live.value).ok()?;
-    Some((EntryHead { version: record.version, is_live, expires_at: live.expires_at, value_bytes, oldest }, at))
+    let ((is_live, value_bytes, oldest, location), touch) = postcard::take_from_bytes(&live.value).ok()?;
+    let head = EntryHead { version: record.version, is_live, expires_at: live.expires_at, value_bytes, oldest };
+    Some(FlushedEntry { head, location, touch: live.value.slice_ref(touch) })
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Lists the entries of all slots in key order.
 //!
-//! Each slot is sorted, so a page is a merge of 4,096 lists. Searching all of them for the start of the page takes milliseconds. A cursor
+//! A page is a merge of 4,096 sorted slots. Searching all of them for the start of the page takes milliseconds. A cursor
 //! therefore remembers each slot's first key, and the next page searches only the slots that have changed. Cursors never affect the result.
 
 use std::cmp::Reverse;
@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use isochrone_ident::{Key, Kind, Namespace, SLOTS, Slot, lock};
 
 use super::Cache;
+use crate::eventual::cached_read::{PREFETCH_KEYS, PrefetchList};
 use crate::eventual::memory::BorrowedName;
 
 /// Each takes about 230 KiB.
@@ -89,6 +90,11 @@ impl Cache {
             first.select_nth_unstable(count_max);
             first.truncate(count_max);
         }
+        for some in first.chunks(PREFETCH_KEYS) {
+            let positions: PrefetchList<_> = some.iter().map(|(_, slot)| (*slot, heads[slot.index()].position)).collect();
+            self.prefetch_with(&positions, |_, position| Some(*position));
+            self.prefetch_with(&positions, |_, position| Some(position + 1));
+        }
         let mut next: BinaryHeap<_> = first.into_iter().map(|(_, slot)| Reverse((heads[slot.index()].clone(), slot))).collect();
         let mut keys = Vec::new();
         while keys.len() < count_max
@@ -105,13 +111,14 @@ impl Cache {
 
     /// Returns the slot's first key that is not less than `from`. `head` is less than that, unless the slot has changed since.
     fn advance(&self, slot: Slot, head: &SlotHead, (ns, kind): (&Namespace, Kind), from: &[u8]) -> SlotHead {
-        let entries = self.lock(slot);
+        let mut entries = self.lock(slot);
         let from = BorrowedName::new(ns, kind, from);
-        let name_at = |position: usize| (position < entries.len()).then(|| entries.name_at(position));
         let generation = self.cursors.generation(slot);
-        let is_adjacent = head.generation == generation && name_at(head.position + 1).is_none_or(|name| name >= from);
-        let position = if is_adjacent { head.position + 1 } else { entries.start(from) };
-        let key = name_at(position).and_then(|name| Key::from_slice(name.key_in(ns, kind)?).ok());
+        let next = head.position + 1;
+        let is_adjacent = head.generation == generation && (next >= entries.len() || entries.name_at(next) >= from);
+        let position = if is_adjacent { next } else { entries.partition_point(|name| name < from) };
+        let name = (position < entries.len()).then(|| entries.name_at(position));
+        let key = name.and_then(|name| Key::from_slice(name.key_in(ns, kind)?).ok());
         SlotHead { key, position, generation }
     }
 }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Included, Unbounded};
 
 use super::block::{FileId, Location};
+use super::touch::TouchRows;
 use crate::codec::{seal, unseal};
 use crate::eventual::layers::{RowLayer, RowLayers};
 use crate::eventual::tables::RowTable;
@@ -25,6 +26,7 @@ pub(super) struct LiveBits {
     chunks: BTreeMap<ChunkId, Chunk>,
     /// The chunks that have changed since the last WAL frame.
     unsaved: BTreeSet<ChunkId>,
+    pub(super) touches: TouchRows,
 }
 
 const fn chunk_of(at: Location) -> ChunkId {
@@ -40,12 +42,12 @@ fn set_bit(chunk: &mut Chunk, at: Location, is_live: bool) {
     chunk[byte] = if is_live { chunk[byte] | mask } else { chunk[byte] & !mask };
 }
 
-fn row_of((file, number): ChunkId) -> Vec<u8> {
-    [PREFIX, &file.get().to_be_bytes(), &number.to_be_bytes()].concat()
+pub(super) fn row_of(prefix: &[u8], (file, number): (FileId, u32)) -> Vec<u8> {
+    [prefix, &file.get().to_be_bytes(), &number.to_be_bytes()].concat()
 }
 
-fn parse_row(name: &[u8]) -> Option<ChunkId> {
-    let (file, number) = name.strip_prefix(PREFIX)?.split_first_chunk()?;
+pub(super) fn parse_row(prefix: &[u8], name: &[u8]) -> Option<(FileId, u32)> {
+    let (file, number) = name.strip_prefix(prefix)?.split_first_chunk()?;
     Some((FileId::new(u32::from_be_bytes(*file))?, u32::from_be_bytes(number.try_into().ok()?)))
 }
 
@@ -56,13 +58,18 @@ impl LiveBits {
         let mut is_damaged = false;
         for row in layers.range(RowTable::Facts, (Included(PREFIX), Unbounded))? {
             let (name, sealed) = row?;
-            let Some(id) = parse_row(name.value()) else { continue };
+            let Some(id) = parse_row(PREFIX, name.value()) else { continue };
             if let Ok(chunk) = unseal(name.value(), sealed.value()) {
                 bits.chunks.insert(id, chunk);
             } else {
                 bits.unsaved.insert(id);
                 is_damaged = true;
             }
+        }
+        let (touches, corrupt) = TouchRows::read(layers, |id| bits.is_live(Location::of(id)))?;
+        bits.touches = touches;
+        for id in corrupt {
+            is_damaged |= bits.set(Location::of(id), false);
         }
         Ok((bits, is_damaged))
     }
@@ -79,6 +86,9 @@ impl LiveBits {
 
     /// Returns whether the bit changed.
     pub(super) fn set(&mut self, at: Location, is_live: bool) -> bool {
+        if !is_live {
+            self.touches.remove(at.id());
+        }
         let chunk = self.chunks.entry(chunk_of(at)).or_default();
         let before = *chunk;
         set_bit(chunk, at, is_live);
@@ -98,13 +108,13 @@ impl LiveBits {
         let ordinals = numbers.into_iter().flat_map(|number| number * CHUNK_BITS..(number + 1) * CHUNK_BITS);
         let mut count = 0;
         for ordinal in ordinals.filter(|ordinal| *ordinal >= first) {
-            count += u64::from(self.set(Location { file, ordinal, offset: 0, length: 0 }, false));
+            count += u64::from(self.set(Location::of((file, ordinal)), false));
         }
         count
     }
 
     pub(super) fn is_saved(&self) -> bool {
-        self.unsaved.is_empty()
+        self.unsaved.is_empty() && self.touches.is_saved()
     }
 
     /// Adds the rows that have changed to `rows`, as they will be once `planned` is applied too.
@@ -114,9 +124,10 @@ impl LiveBits {
         for &(at, is_live) in planned {
             set_bit(changed.entry(chunk_of(at)).or_insert_with_key(|id| current(*id)), at, is_live);
         }
+        self.touches.write_rows(rows);
         let mut sealed = Vec::new();
         for (id, chunk) in changed {
-            let name = row_of(id);
+            let name = row_of(PREFIX, id);
             if chunk == Chunk::default() {
                 rows.remove(RowTable::Facts, &name);
             } else {
@@ -128,6 +139,7 @@ impl LiveBits {
 
     pub(super) fn mark_saved(&mut self) {
         self.unsaved.clear();
+        self.touches.mark_saved();
     }
 }
 

@@ -29,6 +29,7 @@ mod namespaces;
 mod pending;
 mod policies;
 mod reads;
+mod touch;
 mod usage;
 
 use std::borrow::Cow;
@@ -166,6 +167,13 @@ impl Cache {
     /// Sets whether the disk accepts writes.
     pub(crate) fn set_open(&self, is_open: bool) {
         self.is_open.store(is_open, Ordering::Relaxed);
+    }
+
+    /// The share of the scarcer budget that is in use. At 1, each new entry evicts another.
+    pub(crate) fn fullness(&self) -> f64 {
+        let usage = self.usage();
+        let share = |used: u64, max: u64| used as f64 / max.max(1) as f64;
+        share(usage.cost, self.budget_bytes).max(share(usage.resident_bytes(), self.resident_bytes_max()))
     }
 
     /// The share that pinned entries take of what they may. The last tenth of the budgets is left to the other entries.

@@ -1,5 +1,6 @@
 //! Lookups and scans of the cache.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, PoisonError};
 
@@ -8,8 +9,9 @@ use isochrone_replica::{Causes, Entry, Record};
 
 use super::Cache;
 use super::block::{EntryHead, FlushedValue};
-use super::entries::{EntryFlags, SlotEntries, second_of};
-use crate::eventual::cached_read::{PrefetchList, touch};
+use super::entries::{EntryFlags, FlushedEntry, SlotEntries, Ticket, second_of};
+use super::touch::Touch;
+use crate::eventual::cached_read::{PREFETCH_KEYS, PrefetchList, touch};
 use crate::eventual::memory::{BorrowedName, CacheMiss, CopyArena};
 use crate::{Before, Page};
 
@@ -17,19 +19,20 @@ use crate::{Before, Page};
 pub(crate) enum CachedRecord {
     Dirty(Record),
     Flushed(FlushedValue),
+    Touched(Record),
 }
 
 impl CachedRecord {
     pub(crate) fn into_record(self) -> Option<Record> {
         match self {
-            Self::Dirty(record) => Some(record),
+            Self::Dirty(record) | Self::Touched(record) => Some(record),
             Self::Flushed(value) => value.stored().and_then(|stored| stored.to_record()).ok(),
         }
     }
 
     pub(crate) fn into_causes(self) -> Option<Arc<Causes>> {
         match self {
-            Self::Dirty(record) => record.causes,
+            Self::Dirty(record) | Self::Touched(record) => record.causes,
             Self::Flushed(value) => value.stored().ok()?.causes,
         }
     }
@@ -46,13 +49,12 @@ pub(crate) struct SweepFilter<'a> {
 impl Cache {
     /// Reads the record at `position`. If its file does not return it, the entry becomes a loss (C1).
     pub(super) fn read_at(&self, slot: Slot, entries: &mut SlotEntries, position: usize) -> Option<CachedRecord> {
-        let Some((EntryHead { version, .. }, at)) = entries.flushed_at(position) else {
+        let Some(flushed) = entries.flushed_at(position) else {
             return entries.copy_at(position).map(CachedRecord::Dirty);
         };
-        let file = self.files.read().unwrap_or_else(PoisonError::into_inner).get(&at.file).cloned();
-        let file = file.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound));
-        match file.and_then(|file| FlushedValue::read(&*file, at, entries.name_at(position), version)) {
-            Ok(value) => Some(CachedRecord::Flushed(value)),
+        let FlushedEntry { head: EntryHead { version, .. }, location: at, .. } = flushed;
+        match self.read_flushed(entries.name_at(position), &flushed) {
+            Ok(record) => Some(record),
             Err(error) => {
                 tracing::debug!(file = %at.file, offset = at.offset, %error, "cannot read a cache entry; it is a miss");
                 self.meters.cache_damaged.increment(1);
@@ -63,6 +65,18 @@ impl Cache {
                 None
             }
         }
+    }
+
+    fn read_flushed(&self, name: BorrowedName<'_>, flushed: &FlushedEntry) -> io::Result<CachedRecord> {
+        let file = self.files.read().unwrap_or_else(PoisonError::into_inner).get(&flushed.location.file).cloned();
+        let file = file.ok_or(io::ErrorKind::NotFound)?;
+        let read = |version| FlushedValue::read(&*file, flushed.location, name, version).map(CachedRecord::Flushed);
+        if flushed.touch.is_empty() {
+            return read(flushed.head.version);
+        }
+        let touch = Touch::decode(&flushed.touch).ok_or(io::ErrorKind::InvalidData)?;
+        let record = read(touch.written)?.into_record().and_then(|written| touch.apply(&written));
+        Ok(CachedRecord::Touched(record.ok_or(io::ErrorKind::InvalidData)?))
     }
 
     /// Returns a key's record. That does not count as a use.
@@ -107,29 +121,41 @@ impl Cache {
         let entries = self.lock_if_used(slot)?;
         let position = entries.intact(name)?;
         match entries.flushed_at(position) {
-            Some((head, _)) => Some(Before { version: head.version, live: head.is_live, expires_at: head.expires_at }),
+            Some(FlushedEntry { head, .. }) => Some(Before { version: head.version, live: head.is_live, expires_at: head.expires_at }),
             None => Some(Before::of(&entries.copy_at(position)?)),
         }
     }
 
     /// See [`Store::prefetch`](crate::Store::prefetch).
     pub(crate) fn prefetch(&self, names: &[(Slot, BorrowedName<'_>)]) {
+        self.prefetch_with(names, |entries, name| entries.likely_position(name.tag()));
+    }
+
+    /// Prefetches the entries of the first tickets.
+    pub(super) fn prefetch_tickets<'t>(&self, tickets: impl IntoIterator<Item = &'t Ticket>) {
+        let tags: PrefetchList<_> = tickets.into_iter().take(PREFETCH_KEYS).map(|ticket| (ticket.slot, ticket.tag)).collect();
+        self.prefetch_with(&tags, |entries, tag| entries.likely_position(*tag));
+    }
+
+    /// Prefetches one entry in each of some slots.
+    pub(super) fn prefetch_with<T>(&self, wanted: &[(Slot, T)], position_of: impl Fn(&SlotEntries, &T) -> Option<usize>) {
         if !self.is_in_use() {
             return;
         }
-        touch(names.iter().map(|(slot, _)| self.slots[slot.index()].is_poisoned()));
+        touch(wanted.iter().map(|(slot, _)| self.slots[slot.index()].is_poisoned()));
         let locked: PrefetchList<_> =
-            names.iter().filter_map(|(slot, name)| Some((self.slots[slot.index()].try_lock().ok()?, *name))).collect();
+            wanted.iter().filter_map(|(slot, entry)| Some((self.slots[slot.index()].try_lock().ok()?, entry))).collect();
         locked.iter().for_each(|(entries, _)| entries.prefetch_tags());
-        let copies: PrefetchList<_> = locked.iter().filter_map(|(entries, name)| entries.likely_copy(*name)).collect();
+        let copies: PrefetchList<_> =
+            locked.iter().filter_map(|(entries, entry)| entries.copy_to_prefetch(position_of(entries, entry)?)).collect();
         CopyArena::prefetch_copies(&copies);
     }
 
     /// Counts a slot's values in `ns` that exist at `now`, in whole milliseconds. It reads only the objects that a flush has cut.
     pub(crate) fn count_values(&self, slot: Slot, ns: &Namespace, now: WallMicros, flush: Option<Version>) -> u64 {
         let Some(mut entries) = self.lock_if_used(slot) else { return 0 };
-        let first = BorrowedName::new(ns, Kind::Value, b"");
-        let range = entries.range_of(first);
+        let mut ranges = entries.key_spaces().into_iter();
+        let Some(range) = ranges.find(|range| entries.name_at(range.start).key_in(ns, Kind::Value).is_some()) else { return 0 };
         let second = second_of(now);
         let is_unexpired = |record: Record| record.expires_at().is_none_or(|at| at.millis() >= now.millis());
         let mut count = 0;
@@ -151,6 +177,18 @@ impl Cache {
         count
     }
 
+    /// Adds the size of each namespace's entries in a slot to `totals`.
+    pub(crate) fn add_costs(&self, slot: Slot, totals: &mut BTreeMap<Namespace, u64>) {
+        let Some(mut entries) = self.lock_if_used(slot) else { return };
+        for range in entries.key_spaces() {
+            let ns = entries.name_at(range.start).namespace();
+            let cost = if range.len() == entries.len() { entries.usage().cost } else { entries.cost_of(range) };
+            if let Some(ns) = ns {
+                *totals.entry(ns).or_default() += cost;
+            }
+        }
+    }
+
     /// Returns the names of up to `count_max` of a slot's entries.
     pub(crate) fn names(&self, slot: Slot, count_max: usize) -> Vec<(Namespace, Kind, Key)> {
         let Some(entries) = self.lock_if_used(slot) else { return Vec::new() };
@@ -170,8 +208,12 @@ impl Cache {
         let mut bytes = 0;
         while let Some(mut entries) = self.lock_if_used(slot) {
             let after = page.next.as_ref().map(|(ns, kind, key)| BorrowedName::new(ns, *kind, key.as_bytes()));
-            let start = after.map_or(0, |after| entries.partition_point(|name| name <= after));
-            let Some(position) = next_match(&entries, start, filter) else { break };
+            // Most sweeps of a slot find nothing, and need not sort it.
+            if after.is_none() && next_match(&mut entries, 0, filter).is_none() {
+                break;
+            }
+            let start = entries.partition_point(|name| Some(name) <= after);
+            let Some(position) = next_match(&mut entries, start, filter) else { break };
             if bytes >= bytes_max.max(1) {
                 return page;
             }
@@ -189,24 +231,19 @@ impl Cache {
 }
 
 /// Returns the first intact entry from `start` on that the filter accepts.
-fn next_match(entries: &SlotEntries, mut start: usize, filter: Option<SweepFilter<'_>>) -> Option<usize> {
+fn next_match(entries: &mut SlotEntries, start: usize, filter: Option<SweepFilter<'_>>) -> Option<usize> {
+    let ranges = entries.key_spaces();
     let is_intact = |position: &usize| !entries.has(*position, EntryFlags::DAMAGED);
     let Some(filter) = filter else { return (start..entries.len()).find(is_intact) };
     let now = second_of(filter.now);
-    while start < entries.len() {
-        let first = entries.name_at(start);
-        let end = entries.range_of(first).end;
-        let through = first.namespace().map_or(Hlc::ZERO, |ns| (filter.all_through)(&ns));
+    ranges.into_iter().filter(|range| range.end > start).find_map(|range| {
+        let through = entries.name_at(range.start).namespace().map_or(Hlc::ZERO, |ns| (filter.all_through)(&ns));
         let is_wanted = |position: &usize| {
             let state = &entries.states()[*position];
             state.deadline <= now
                 || state.flags.has(EntryFlags::COLLECTABLE)
                 || through > Hlc::ZERO && entries.oldest_at(*position) <= through
         };
-        if let Some(position) = (start..end).filter(is_wanted).find(is_intact) {
-            return Some(position);
-        }
-        start = end;
-    }
-    None
+        (range.start.max(start)..range.end).filter(is_wanted).find(is_intact)
+    })
 }

@@ -6,7 +6,6 @@
 //!
 //! A removed copy leaves a hole, which the next copy of that size fills. If the holes add up, the arena is compacted.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::BufMut;
@@ -94,7 +93,8 @@ struct CopyStorage {
     /// The unused bytes at the end of the last chunk.
     spare_bytes: usize,
     large: Vec<LargeCopy>,
-    holes: BTreeSet<CopyHandle>,
+    /// Sorted by length.
+    holes: Vec<CopyHandle>,
     hole_bytes: usize,
 }
 
@@ -120,8 +120,11 @@ impl CopyStorage {
     }
 
     fn take_hole(&mut self, length: usize) -> Option<CopyHandle> {
-        let hole = *self.holes.range(CopyHandle::new(length, 0)..).next().filter(|hole| hole.length() == length)?;
-        self.holes.remove(&hole);
+        let last = self.holes.partition_point(|hole| hole.length() <= length).checked_sub(1)?;
+        if self.holes[last].length() != length {
+            return None;
+        }
+        let hole = self.holes.remove(last);
         self.hole_bytes -= hole.hole_bytes();
         Some(hole)
     }
@@ -166,7 +169,7 @@ impl CopyStorage {
         if handle.is_large() {
             self.large[handle.position()] = LargeCopy::default();
         }
-        self.holes.insert(handle);
+        self.holes.insert(self.holes.partition_point(|hole| hole.length() <= handle.length()), handle);
         self.hole_bytes += handle.hole_bytes();
     }
 

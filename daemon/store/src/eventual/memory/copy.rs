@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use isochrone_ident::{Hlc, Incarnation, NodeId, Version, WallMicros};
+use isochrone_replica::internal::memory_bytes;
 use isochrone_replica::{Causes, Live, Record, RedisObject, State, is_object_version};
 use serde::{Deserialize, Serialize};
 use smallvec::{Array, SmallVec};
@@ -236,10 +237,7 @@ impl<'a> MemoryCopy<'a> {
             + match self {
                 // The allocator has four to eight sizes between one power of two and the next. The ends of chunks waste about as much.
                 Self::Packed(bytes) => bytes.len() + bytes.len() / 12,
-                Self::Whole(whole) => {
-                    let record = whole.record.as_object().map_or_else(|| whole.record.bytes(), RedisObject::memory_bytes);
-                    WHOLE_OVERHEAD_BYTES + whole.name.len() + record
-                }
+                Self::Whole(whole) => WHOLE_OVERHEAD_BYTES + whole.name.len() + memory_bytes(&whole.record),
             }
     }
 }

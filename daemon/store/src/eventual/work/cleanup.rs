@@ -7,10 +7,13 @@ use isochrone_ident::{Key, Kind, Namespace, Slot, Version, WallMicros};
 use isochrone_replica::{Record, Sequence};
 
 use super::{CLEANUP_ROWS_MAX, CommitWork};
-use crate::codec::{StoredRecord, parse_record_row, record_row, slot_of_row, slot_range};
+use crate::codec::{parse_record_row, record_row, slot_of_row, slot_range};
 use crate::eventual::losses::SlotLosses;
 use crate::eventual::tables::{RowTable, log_cost, number_of};
 use crate::eventual::write_set::{Changed, Placed, Write};
+
+/// A commit that drops a slot ends at this size, because one record can have many parts.
+const DROPPED_BYTES_MAX: u64 = 4 << 20;
 
 impl CommitWork<'_> {
     /// Removes a record if it still has exactly this version (E7). Returns whether it did.
@@ -26,9 +29,7 @@ impl CommitWork<'_> {
     pub(crate) fn replace(&mut self, placed: &Placed, expected: &Record) -> Result<bool, redb::Error> {
         self.set_row(placed);
         let Write::Merge(record) = &placed.write else { return Ok(false) };
-        let is_expected =
-            |stored: Option<StoredRecord<'_>>| stored.is_some_and(|stored| stored.to_record().is_ok_and(|record| record == *expected));
-        let Some((held, true)) = self.inspect_row(is_expected)? else { return Ok(false) };
+        let Some(held) = self.inspect_row(|_| true)?.filter(|held| held.record.as_ref() == Some(expected)) else { return Ok(false) };
         self.put(placed, record, Some(&held));
         Ok(true)
     }
@@ -44,17 +45,20 @@ impl CommitWork<'_> {
             record_row(slot, &ns, kind, key.as_bytes(), &mut self.row);
             rows.insert(self.row.clone());
         }
-        let count = rows.len() as u64;
+        let mut count = 0;
         for row in rows {
             self.row = row;
-            self.remove_row()?;
+            count += u64::from(self.remove_row()?);
+            if self.batch.bytes() >= DROPPED_BYTES_MAX && count > 0 {
+                break;
+            }
         }
         Ok(count)
     }
 
-    /// Removes the row at `self.row`, whatever it holds.
-    fn remove_row(&mut self) -> Result<(), redb::Error> {
-        let Some(held) = self.held()? else { return Ok(()) };
+    /// Removes the row at `self.row`, whatever it holds. Returns whether there was one.
+    fn remove_row(&mut self) -> Result<bool, redb::Error> {
+        let Some(held) = self.held()? else { return Ok(false) };
         match parse_record_row(&self.row) {
             Ok((slot, ns, kind, key)) => {
                 self.remove(slot, &ns, &held);
@@ -63,7 +67,7 @@ impl CommitWork<'_> {
             }
             Err(_) => self.batch.remove(RowTable::Records, &self.row),
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Evicts the oldest evictable rows while their budget is exceeded (E11), trims the operation log, and drops expired or excess

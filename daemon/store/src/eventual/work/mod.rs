@@ -3,7 +3,6 @@
 
 mod cached;
 mod cleanup;
-mod decoded;
 mod plan;
 mod responses;
 mod rows;
@@ -13,18 +12,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::cache::{Cache, PendingFacts, StagedChanges};
 use super::digests::{BucketDifference, DigestCounting};
 use super::layers::{RowLayer, RowLayers, RowView};
+use super::memory::MemoryTier;
 use super::meters::EventualMeters;
 use super::shared::EventualShared;
 use super::stats::SlotTotals;
 use super::tables::{EventualLedger, RowTable, SlotLedger, log_cost, record_cost, response_cost};
 use super::write_set::{Changed, Committed, FactKey, Placed, Write, WriteSet};
-use crate::codec::{CorruptBytes, StoredFact, record_row, seal};
+use crate::codec::{CorruptBytes, StoredFact, StoredRecord, record_row, seal};
 use crate::{StoreOptions, WriteError};
 use bytes::Bytes;
 use isochrone_ident::{Slot, WallMicros};
+use isochrone_replica::Record;
 use isochrone_replica::internal::oldest_write;
-
-use decoded::DecodedStates;
 
 /// The maximum number of rows per commit for each kind of cleanup: eviction, log trimming and response expiry. It bounds a commit's
 /// duration. A commit that appends to the operation log trims more.
@@ -42,6 +41,19 @@ const RESPONSE_HEADER_BYTES: usize = 42;
 /// The approximate size of a delta beyond the client's change: its actor, its version and the dots that it removes.
 const DELTA_BYTES: usize = 128;
 
+/// What the cluster format allows a commit to write.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct AllowedFormats {
+    /// Whether evictable keys are written to the cache.
+    pub(crate) may_cache: bool,
+    /// Whether large durable records are split.
+    pub(crate) may_split: bool,
+}
+
+/// The split records that a commit has written, other than plain values, by row key. They go to the memory tier, so that the next write
+/// need not read their parts.
+type DecodedRecords = BTreeMap<Vec<u8>, Record>;
+
 /// A commit in progress.
 pub(crate) struct CommitWork<'t> {
     below: &'t RowLayers,
@@ -49,15 +61,15 @@ pub(crate) struct CommitWork<'t> {
     ledger: EventualLedger,
     fronts: TableFronts,
     slots: &'t SlotLedger,
-    decoded: &'t DecodedStates,
+    memory: &'t MemoryTier,
+    decoded: DecodedRecords,
     changed_slots: BTreeMap<Slot, SlotTotals>,
     /// The last value of each changed fact. They are written once, at the end.
     changed_facts: BTreeMap<&'t FactKey, Option<&'t Bytes>>,
     touched: Vec<Changed>,
     registered: Vec<Changed>,
     cache: &'t Cache,
-    /// Whether evictable keys are written to the cache.
-    may_cache: bool,
+    formats: AllowedFormats,
     staged: StagedChanges,
     counting: &'t DigestCounting,
     differences: Vec<BucketDifference>,
@@ -86,7 +98,6 @@ pub(crate) struct CommitterState {
     pub(crate) ledger: EventualLedger,
     pub(crate) fronts: TableFronts,
     pub(crate) slots: SlotLedger,
-    decoded: DecodedStates,
 }
 
 impl CommitterState {
@@ -94,7 +105,7 @@ impl CommitterState {
     pub(crate) fn read(layers: &RowLayers) -> Result<Result<Self, CorruptBytes>, redb::Error> {
         let (ledger, slots) = (EventualLedger::read(layers)?, SlotLedger::read(layers)?);
         let fronts = TableFronts { migrated: Some(Vec::new()), ..TableFronts::default() };
-        Ok(ledger.and_then(|ledger| Ok(Self { ledger, fronts, slots: slots?, decoded: DecodedStates::default() })))
+        Ok(ledger.and_then(|ledger| Ok(Self { ledger, fronts, slots: slots? })))
     }
 
     /// Whether the tables have evictable rows that can be migrated.
@@ -119,6 +130,7 @@ pub(crate) struct CommitChanges {
     pub(crate) differences: Vec<BucketDifference>,
     /// Slots whose digests must be rebuilt afterwards.
     pub(crate) recount: BTreeSet<Slot>,
+    pub(crate) decoded: DecodedRecords,
 }
 
 impl<'t> CommitWork<'t> {
@@ -128,7 +140,7 @@ impl<'t> CommitWork<'t> {
         counting: &'t DigestCounting,
         options: &'t StoreOptions,
         shared: &'t EventualShared,
-        may_cache: bool,
+        formats: AllowedFormats,
     ) -> Self {
         Self {
             below,
@@ -136,13 +148,14 @@ impl<'t> CommitWork<'t> {
             ledger: state.ledger,
             fronts: state.fronts.clone(),
             slots: &state.slots,
-            decoded: &state.decoded,
+            memory: &shared.memory,
+            decoded: DecodedRecords::new(),
             changed_slots: BTreeMap::new(),
             changed_facts: BTreeMap::new(),
             touched: Vec::new(),
             registered: Vec::new(),
             cache: &shared.cache,
-            may_cache,
+            formats,
             staged: StagedChanges::new(),
             counting,
             differences: Vec::new(),
@@ -190,14 +203,15 @@ impl<'t> CommitWork<'t> {
         for placed in &set.entries {
             let cost = estimate(placed);
             if placed.evictable && cost > self.options.evictable_bytes_max {
-                return Ok(Err(self.full("the value is larger than the budget of evictable data")));
+                return Ok(Err(self.full("the value is larger than the budget of evictable data; raise `store.evictable_bytes`")));
             }
             let has_deadline =
                 || matches!(&placed.write, Write::Merge(record) if record.expires_at().is_some()) || placed.write.sets_deadline();
             if placed.evictable && self.cache.is_full_for(&placed.ns) && !placed.write.frees() && !has_deadline() {
-                return Ok(Err(
-                    self.full("keys without a TTL have filled `store.evictable_bytes` or `store.memory_bytes` (`evict = \"expiring\"`)")
-                ));
+                return Ok(Err(self.full(
+                    "keys without a TTL have filled `store.evictable_bytes` or `store.memory_bytes` (`evict = \"expiring\"`); \
+                     delete some, give them a TTL, or raise that budget",
+                )));
             }
             // The operation log has its own limit, so a full durable budget does not stop a cache (C7).
             if !placed.evictable {
@@ -212,7 +226,7 @@ impl<'t> CommitWork<'t> {
         if self.ledger.durable_bytes() + durable.saturating_sub(replaced) <= bound || durable <= replaced {
             return Ok(Ok(()));
         }
-        Ok(Err(self.full("durable data has used up its disk budget")))
+        Ok(Err(self.full("durable data has used up its disk budget; delete keys, raise `store.disk_bytes`, or use an evictable namespace")))
     }
 
     /// Whether the set only deletes, removes and sets deadlines, and fits in the reserve. A delete of a stored key always does (C7).
@@ -241,8 +255,8 @@ impl<'t> CommitWork<'t> {
         if !placed.write.sets_deadline() {
             return Ok(false);
         }
-        let Some(held) = self.held()? else { return Ok(false) };
-        let replaced = if placed.write.replaces() { held.cost } else { record_cost(&self.row, 0) };
+        let Some(cost) = self.replaced_cost()? else { return Ok(false) };
+        let replaced = if placed.write.replaces() { cost } else { record_cost(&self.row, 0) };
         Ok(estimate(placed) <= replaced + DEADLINE_BYTES_MAX)
     }
 
@@ -257,13 +271,18 @@ impl<'t> CommitWork<'t> {
         let mut bytes = 0;
         for placed in set.entries.iter().filter(|placed| !placed.evictable && placed.write.replaces()) {
             self.set_row(placed);
-            if let Some(row) = self.view().get(RowTable::Records, &self.row)?
-                && seen.insert(self.row.clone())
-            {
-                bytes += record_cost(&self.row, row.value().len());
+            if seen.insert(self.row.clone()) {
+                bytes += self.replaced_cost()?.unwrap_or(0);
             }
         }
         Ok(bytes)
+    }
+
+    /// The size of the record at `self.row`, for comparison with an [`estimate`]. Neither includes the overhead of parts.
+    fn replaced_cost(&self) -> Result<Option<u64>, redb::Error> {
+        let Some(sealed) = self.view().get(RowTable::Records, &self.row)? else { return Ok(None) };
+        let split = StoredRecord::unseal(&self.row, sealed.value()).ok().filter(|stored| stored.parts().is_some());
+        Ok(Some(record_cost(&self.row, split.map_or(sealed.value().len(), |stored| stored.value_bytes() as usize))))
     }
 
     /// Sets `self.row` to the row key of `placed`.
@@ -292,8 +311,8 @@ impl<'t> CommitWork<'t> {
     /// Writes the facts and returns the changes. The committer writes the totals, into every frame and into each checkpoint.
     pub(crate) fn finish(mut self) -> CommitChanges {
         self.write_facts();
-        let Self { batch, ledger, fronts, changed_slots: slots, touched, registered, staged, differences, recount, .. } = self;
-        CommitChanges { batch, ledger, fronts, slots, touched, registered, staged, differences, recount }
+        let Self { batch, ledger, fronts, changed_slots: slots, touched, registered, staged, differences, recount, decoded, .. } = self;
+        CommitChanges { batch, ledger, fronts, slots, touched, registered, staged, differences, recount, decoded }
     }
 }
 

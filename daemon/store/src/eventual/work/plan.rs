@@ -6,14 +6,11 @@ use std::sync::Arc;
 
 use isochrone_ident::{Kind, Version};
 use isochrone_replica::internal::{ObjectChanges, extend_open_lives};
-use isochrone_replica::{
-    Applied, Causes, Change, ChangeRefused, Conflict, Delta, Record, Stamp, State, Typed, TypedLimits, Upkeep, supersedes,
-};
+use isochrone_replica::{Applied, Causes, Change, ChangeRefused, Conflict, Delta, Record, Stamp, Typed, TypedLimits, Upkeep, supersedes};
 
 use super::CommitWork;
-use super::decoded::DecodedStates;
 use super::rows::HeldRecord;
-use crate::codec::{StoredOperation, StoredRecord, StoredState, encode};
+use crate::codec::{StoredOperation, encode};
 use crate::eventual::write_set::{Outcome, Placed, Write, WriteSet};
 
 /// The plan for one entry.
@@ -48,7 +45,7 @@ enum Replicated {
 
 impl<'s> EntryVerdict<'s> {
     /// Gives the new record the causal dependencies of the stored one, plus `more` (E9).
-    fn caused_by(self, held: Option<&StoredRecord<'_>>, more: Option<&Arc<Causes>>) -> Self {
+    fn caused_by(self, held: Option<&Record>, more: Option<&Arc<Causes>>) -> Self {
         let Self::Put { record, replicated } = self else { return self };
         let held = held.and_then(|held| held.causes.clone());
         Self::Put { record: Cow::Owned(record.into_owned().caused_by(held).also_caused_by(more.cloned())), replicated }
@@ -88,50 +85,31 @@ impl CommitWork<'_> {
 
     fn plan_one<'s>(&mut self, placed: &'s Placed, overlay: &PlanOverlay) -> Result<Result<EntryPlan<'s>, ChangeRefused>, redb::Error> {
         self.set_row(placed);
-        if !overlay.contains_key(&self.row)
-            && let Some(plan) = self.plan_by_version(placed)
-        {
-            return Ok(Ok(plan));
+        if let Some(earlier) = overlay.get(&self.row) {
+            return Ok(decide(placed, Some(earlier)).map(|verdict| EntryPlan { held: None, follows: true, verdict }));
         }
-        let (held, follows, verdict) = match overlay.get(&self.row) {
-            Some(record) => {
-                let stored = StoredRecord::of(record, None);
-                self.decoded.keep(&stored, record, self.options.memory_bytes_max);
-                (None, true, decide(placed, Some(&stored), self.decoded))
-            }
-            None => match self.inspect_row(|stored| decide(placed, stored.as_ref(), self.decoded))? {
-                Some((held, verdict)) => (Some(held), false, verdict),
-                None => (None, false, decide(placed, None, self.decoded)),
-            },
+        let held = self.inspect_row(|version| decide_by_version(placed, version).is_none())?;
+        let verdict = match held.as_ref().and_then(|held| decide_by_version(placed, held.version()?)) {
+            Some(verdict) => Ok(verdict),
+            None => decide(placed, held.as_ref().and_then(|held| held.record.as_ref())),
         };
-        Ok(verdict.map(|verdict| EntryPlan { held, follows, verdict }))
-    }
-
-    /// Plans a write to a cached value without reading that, if one of the two versions includes the other.
-    fn plan_by_version<'s>(&self, placed: &'s Placed) -> Option<EntryPlan<'s>> {
-        let Write::Merge(record) = &placed.write else { return None };
-        if !placed.evictable || placed.kind != Kind::Value || record.kind() != Kind::Value {
-            return None;
-        }
-        let held = self.held_in_cache()?;
-        let version = held.version()?;
-        let verdict = match (supersedes(record.version, version), supersedes(version, record.version)) {
-            (true, false) => EntryVerdict::put_unchanged(record),
-            (false, true) => EntryVerdict::Keep,
-            _ => return None,
-        };
-        Some(EntryPlan { held: Some(held), follows: false, verdict })
+        Ok(verdict.map(|verdict| EntryPlan { held, follows: false, verdict }))
     }
 
     /// Executes the plan for one entry.
     pub(super) fn execute_plan(&mut self, placed: &Placed, plan: EntryPlan<'_>, set: &WriteSet) -> Result<Outcome, redb::Error> {
         self.set_row(placed);
         let held = if plan.follows { self.held()? } else { plan.held };
-        let before = held.and_then(|held| held.before);
+        let before = held.as_ref().and_then(|held| held.before);
         let after = before.map(|before| before.version).unwrap_or_default();
         let kept = Outcome { before, after, taken: false, gap: false, logged: None, state: None };
         match plan.verdict {
-            EntryVerdict::Keep => Ok(kept),
+            EntryVerdict::Keep => {
+                if let Some(held) = &held {
+                    self.split_if_whole(placed, held);
+                }
+                Ok(kept)
+            }
             EntryVerdict::Gap => Ok(Outcome { gap: true, ..kept }),
             EntryVerdict::Contradicts(conflict) => {
                 self.meters.conflicts.increment(1);
@@ -174,48 +152,43 @@ impl CommitWork<'_> {
     }
 }
 
+/// Plans a write to a value without the stored state, if one of the two versions includes the other.
+fn decide_by_version(placed: &Placed, held: Version) -> Option<EntryVerdict<'_>> {
+    let Write::Merge(record) = &placed.write else { return None };
+    if placed.kind != Kind::Value || record.kind() != Kind::Value {
+        return None;
+    }
+    match (supersedes(record.version, held), supersedes(held, record.version)) {
+        (true, false) => Some(EntryVerdict::put_unchanged(record)),
+        (false, true) => Some(EntryVerdict::Keep),
+        _ => None,
+    }
+}
+
 /// Plans one entry. `held` is the stored record, or `None` if that is absent or corrupt.
-fn decide<'s>(placed: &'s Placed, held: Option<&StoredRecord<'_>>, decoded: &DecodedStates) -> Result<EntryVerdict<'s>, ChangeRefused> {
-    let typed = || held.and_then(|held| Some((held.version, decoded.take(held)?)));
+fn decide<'s>(placed: &'s Placed, held: Option<&Record>) -> Result<EntryVerdict<'s>, ChangeRefused> {
     let verdict = match &placed.write {
-        Write::Merge(record) if is_of_another_kind(record, placed.kind) => EntryVerdict::Contradicts(Conflict(record.version)),
-        Write::Merge(record) => merge(record, held),
+        Write::Merge(record) if record.kind() != placed.kind => EntryVerdict::Contradicts(Conflict(record.version)),
+        Write::Merge(record) => held.map_or_else(|| EntryVerdict::put_unchanged(record), |held| merge(record.clone(), held)),
         Write::Apply { version, delta, .. } if delta.kind() != placed.kind => EntryVerdict::Contradicts(Conflict(*version)),
         Write::Apply { delta, causes, .. } if let Some(changes) = ObjectChanges::of(delta) => {
-            match held.and_then(|held| held.to_record().ok()).filter(|held| changes.builds_on(held)) {
-                Some(held) => merge_decoded(changes.to_record().caused_by(causes.clone()), &held),
+            match held.filter(|held| changes.builds_on(held)) {
+                Some(held) => merge(changes.to_record().caused_by(causes.clone()), held),
                 None => EntryVerdict::Gap,
             }
         }
-        Write::Apply { version, delta, causes } => apply(*version, delta, &typed()).caused_by(held, causes.as_ref()),
-        Write::Prune(upkeep) => prune(*upkeep, typed()).caused_by(held, None),
+        Write::Apply { version, delta, causes } => apply(*version, delta, held).caused_by(held, causes.as_ref()),
+        Write::Prune(upkeep) => prune(*upkeep, held).caused_by(held, None),
         Write::Change { change: asked, stamp, limits, causes } => {
-            let verdict = change(placed.kind, asked, *stamp, limits, &typed())?;
+            let verdict = change(placed.kind, asked, *stamp, limits, held)?;
             return Ok(verdict.caused_by(held, causes.as_ref()));
         }
     };
     Ok(verdict)
 }
 
-fn is_of_another_kind(record: &Record, kind: Kind) -> bool {
-    record.as_typed().map_or(Kind::Value, Typed::kind) != kind
-}
-
-/// Merges a record into the stored one (E4, E8). This is like [`Record::merge`], but avoids copying a losing value out of its page.
-fn merge<'s>(record: &'s Record, held: Option<&StoredRecord<'_>>) -> EntryVerdict<'s> {
-    let Some(held) = held else { return EntryVerdict::put_unchanged(record) };
-    let both_are_values = !matches!(held.state, StoredState::Typed { .. }) && !matches!(record.state, State::Typed(_));
-    if both_are_values && held.version > record.version {
-        return EntryVerdict::Keep;
-    }
-    if both_are_values && held.version < record.version {
-        return EntryVerdict::put_unchanged(record);
-    }
-    let Ok(held) = held.to_record() else { return EntryVerdict::put_unchanged(record) };
-    merge_decoded(record.clone(), &held)
-}
-
-fn merge_decoded(record: Record, held: &Record) -> EntryVerdict<'static> {
+/// Merges a record into the stored one (E4, E8).
+fn merge(record: Record, held: &Record) -> EntryVerdict<'static> {
     match held.clone().merge(record) {
         Ok(merged) if merged == *held => EntryVerdict::Keep,
         Ok(merged) => EntryVerdict::put(merged),
@@ -223,18 +196,15 @@ fn merge_decoded(record: Record, held: &Record) -> EntryVerdict<'static> {
     }
 }
 
-/// The stored typed state and its version.
-type HeldState = Option<(Version, Arc<Typed>)>;
-
 /// Applies another daemon's write (E2). A delta that is already included may still raise the version, so that replicas with the same writes
 /// have the same version.
-fn apply(version: Version, delta: &Delta, held: &HeldState) -> EntryVerdict<'static> {
-    let state = held.as_ref().map(|(_, state)| state.as_ref());
-    let later = held.as_ref().map_or(version, |(held, _)| version.max(*held));
+fn apply(version: Version, delta: &Delta, held: Option<&Record>) -> EntryVerdict<'static> {
+    let state = held.and_then(Record::as_typed);
+    let later = held.map_or(version, |held| version.max(held.version));
     match (Typed::apply(state, delta), held) {
         (Ok(Applied::Changed(next)), _) => EntryVerdict::put(Record::typed(later, next)),
-        (Ok(Applied::Covered), Some((known, state))) if later > *known => {
-            EntryVerdict::put(Record { version: later, state: State::Typed(Arc::clone(state)), causes: None })
+        (Ok(Applied::Covered), Some(held)) if later > held.version => {
+            EntryVerdict::put(Record { version: later, state: held.state.clone(), causes: None })
         }
         (Ok(Applied::Covered), _) => EntryVerdict::Keep,
         (Ok(Applied::Gap), _) => EntryVerdict::Gap,
@@ -248,21 +218,22 @@ fn change(
     change: &Change,
     stamp: Stamp,
     limits: &TypedLimits,
-    held: &HeldState,
+    held: Option<&Record>,
 ) -> Result<EntryVerdict<'static>, ChangeRefused> {
-    let state = held.as_ref().map(|(_, state)| state.as_ref());
+    let state = held.and_then(Record::as_typed);
     let (mut next, delta) = Typed::change(state, kind, change, &stamp, limits)?;
     let replicated = match (kind, extend_open_lives(&mut next, &stamp)) {
         (Kind::Counter, _) => Replicated::State,
         (_, false) => Replicated::Delta(delta),
         (_, true) => Replicated::DeltaAndState(delta),
     };
-    let version = held.as_ref().map_or(stamp.version, |(held, _)| stamp.version.max(*held));
+    let version = held.map_or(stamp.version, |held| stamp.version.max(held.version));
     Ok(EntryVerdict::Put { record: Cow::Owned(Record::typed(version, next)), replicated })
 }
 
-fn prune(upkeep: Upkeep, held: HeldState) -> EntryVerdict<'static> {
-    let Some((version, state)) = held else { return EntryVerdict::Keep };
-    let mut pruned = (*state).clone();
+fn prune(upkeep: Upkeep, held: Option<&Record>) -> EntryVerdict<'static> {
+    let Some((version, mut pruned)) = held.and_then(|held| Some((held.version, held.as_typed()?.clone()))) else {
+        return EntryVerdict::Keep;
+    };
     if pruned.prune(&upkeep) { EntryVerdict::put(Record::typed(version, pruned)) } else { EntryVerdict::Keep }
 }

@@ -1,33 +1,42 @@
 //! Reading, writing and removing a single record, together with its index entries and totals.
 
-use isochrone_ident::{Kind, Namespace, Slot, Version};
-use isochrone_replica::{Fingerprint, Record, Sequence, State};
+use isochrone_ident::{Namespace, Slot, Version};
+use isochrone_replica::internal::{head_of, is_large};
+use isochrone_replica::{Record, Sequence, State, Typed};
 
 use super::CommitWork;
-use crate::codec::{StoredOperation, StoredRecord, fingerprint};
+use crate::codec::{StoredOperation, StoredParts, StoredRecord, StoredState, encode, fingerprint, split_fingerprint};
 use crate::eventual::cache::CachedRecord;
-use crate::eventual::digests::BucketDifference;
+use crate::eventual::digests::{BucketDifference, CountedRow};
+use crate::eventual::memory::BorrowedName;
+use crate::eventual::parts::{self, Checked};
 use crate::eventual::stats::SlotTotals;
 use crate::eventual::tables::{RowTable, log_cost, record_cost};
 use crate::eventual::write_set::{Before, Changed, Placed};
 
-/// The metadata of a stored record.
-#[derive(Debug, Clone, Copy)]
+/// A stored record.
+#[derive(Debug, Clone, Default)]
 pub(super) struct HeldRecord {
-    pub(super) cost: u64,
+    cost: u64,
     /// Its position in the eviction order.
     pub(super) insertion: Option<u64>,
-    /// Its fingerprint in the slot's digest. `None` if it is not counted or is corrupt.
-    row_fingerprint: Option<Fingerprint>,
+    /// Its share of the slot's digest. `None` if it is not counted or is corrupt.
+    counted: Option<CountedRow>,
     /// `None` when the row is corrupt.
     pub(super) before: Option<Before>,
     /// Whether it is in the cache. If so, it has no part in the tables' totals and indices.
     is_cached: bool,
+    /// Set if it was asked for, or is split. `None` when it is corrupt.
+    pub(super) record: Option<Record>,
+    /// Set if it is split and intact.
+    parts: Option<StoredParts>,
+    /// The row keys of its parts, if they are corrupt.
+    corrupt_parts: Vec<Vec<u8>>,
 }
 
 impl HeldRecord {
-    pub(super) const fn cached(before: Before) -> Self {
-        Self { cost: 0, insertion: None, row_fingerprint: None, before: Some(before), is_cached: true }
+    pub(super) fn cached(before: Before) -> Self {
+        Self { before: Some(before), is_cached: true, ..Self::default() }
     }
 
     pub(super) fn version(&self) -> Option<Version> {
@@ -35,55 +44,71 @@ impl HeldRecord {
     }
 }
 
-fn before_of(stored: &StoredRecord<'_>) -> Before {
-    Before { version: stored.version, live: stored.is_live(), expires_at: stored.expires_at() }
-}
-
 impl CommitWork<'_> {
-    /// Returns the metadata of the record at `self.row`.
+    /// Returns the record at `self.row`, without decoding it.
     pub(super) fn held(&self) -> Result<Option<HeldRecord>, redb::Error> {
+        self.inspect_row(|_| false)
+    }
+
+    /// Returns the record at `self.row`, and decodes it if `needs_state` accepts its version.
+    pub(super) fn inspect_row(&self, needs_state: impl Fn(Version) -> bool) -> Result<Option<HeldRecord>, redb::Error> {
         match self.held_in_cache() {
-            Some(held) => Ok(Some(held)),
-            None => Ok(self.inspect_table_row(|_| ())?.map(|(held, ())| held)),
+            None => self.inspect_table_row(needs_state),
+            Some(held) if held.version().is_some_and(needs_state) => {
+                let record = self.cached_record().and_then(CachedRecord::into_record);
+                Ok(record.map(|record| HeldRecord { before: Some(Before::of(&record)), record: Some(record), ..held }))
+            }
+            held => Ok(held),
         }
     }
 
-    /// Returns the metadata of the record at `self.row`, and the result of `see`, which gets `None` if the record is corrupt.
-    pub(super) fn inspect_row<T>(&self, see: impl FnOnce(Option<StoredRecord<'_>>) -> T) -> Result<Option<(HeldRecord, T)>, redb::Error> {
-        match self.cached_record() {
-            Some(CachedRecord::Dirty(record)) => {
-                let stored = StoredRecord::of(&record, None);
-                if record.kind() != Kind::Value {
-                    self.decoded.keep(&stored, &record, self.options.memory_bytes_max);
+    fn inspect_table_row(&self, needs_state: impl Fn(Version) -> bool) -> Result<Option<HeldRecord>, redb::Error> {
+        let Some(sealed) = self.view().get(RowTable::Records, &self.row)? else { return Ok(None) };
+        let mut held = HeldRecord { cost: record_cost(&self.row, sealed.value().len()), ..HeldRecord::default() };
+        let Ok(stored) = StoredRecord::unseal(&self.row, sealed.value()) else { return Ok(Some(held)) };
+        if let Some(parts) = stored.parts() {
+            held.cost += parts.cost;
+            let Ok(record) = self.load_split(&stored)? else {
+                for row in parts::rows(self.view(), parts)? {
+                    held.corrupt_parts.push(row?.0.value().to_vec());
                 }
-                Ok(Some((HeldRecord::cached(Before::of(&record)), see(Some(stored)))))
-            }
-            Some(CachedRecord::Flushed(value)) => {
-                Ok(value.stored().ok().map(|stored| (HeldRecord::cached(before_of(&stored)), see(Some(stored)))))
-            }
-            None => self.inspect_table_row(see),
+                return Ok(Some(held));
+            };
+            held.record = Some(record);
+            held.parts = Some(parts);
+        } else if needs_state(stored.version) {
+            held.record = stored.to_record().ok();
+        }
+        held.insertion = stored.insertion;
+        held.counted = self.counted(&stored, sealed.value(), held.record.as_ref(), held.cost);
+        held.before = Some(Before { version: stored.version, live: stored.is_live(), expires_at: stored.expires_at() });
+        Ok(Some(held))
+    }
+
+    /// Decodes the split record at `self.row`. Its parts are read only if it is not in memory.
+    fn load_split(&self, stored: &StoredRecord<'_>) -> Checked<Record> {
+        let in_memory = || self.memory.lookup_in_stripe(BorrowedName::of_row(&self.row)?)?;
+        let is_written = self.batch.value(RowTable::Records, &self.row).is_some();
+        let decoded = if is_written { self.decoded.get(&self.row).cloned() } else { in_memory() };
+        match decoded.filter(|record| record.version == stored.version) {
+            Some(record) => Ok(Ok(record)),
+            None => parts::load(self.view(), stored),
         }
     }
 
-    fn inspect_table_row<T>(&self, see: impl FnOnce(Option<StoredRecord<'_>>) -> T) -> Result<Option<(HeldRecord, T)>, redb::Error> {
-        let Some(found) = self.view().get(RowTable::Records, &self.row)? else { return Ok(None) };
-        let cost = record_cost(&self.row, found.value().len());
-        let Ok(stored) = StoredRecord::unseal(&self.row, found.value()) else {
-            return Ok(Some((HeldRecord { cost, insertion: None, row_fingerprint: None, before: None, is_cached: false }, see(None))));
+    /// Returns what the value of `self.row` adds to its slot's digest. `record` is needed if it is split.
+    fn counted(&self, stored: &StoredRecord<'_>, sealed: &[u8], record: Option<&Record>, cost: u64) -> Option<CountedRow> {
+        let key = self.counting.key_for(&self.row)?;
+        let fingerprint = match stored.parts() {
+            Some(_) => split_fingerprint(key, &self.row, stored, record?),
+            None => fingerprint(key, &self.row, sealed)?,
         };
-        let row_fingerprint = self.row_fingerprint(found.value());
-        let held = HeldRecord { cost, insertion: stored.insertion, row_fingerprint, before: Some(before_of(&stored)), is_cached: false };
-        Ok(Some((held, see(Some(stored)))))
-    }
-
-    /// Returns the digest fingerprint of `sealed` as the value of `self.row`.
-    fn row_fingerprint(&self, sealed: &[u8]) -> Option<Fingerprint> {
-        fingerprint(self.counting.key_for(&self.row)?, &self.row, sealed)
+        Some(CountedRow { fingerprint, cost })
     }
 
     /// Replaces `held` at `self.row` with `record`, and marks the key as changed.
     pub(super) fn put(&mut self, placed: &Placed, record: &Record, held: Option<&HeldRecord>) {
-        let is_for_cache = placed.evictable && self.may_cache;
+        let is_for_cache = placed.evictable && self.formats.may_cache;
         let (held, moved) = if held.is_some_and(|held| held.is_cached != is_for_cache) { (None, held) } else { (held, None) };
         if let Some(moved) = moved {
             self.remove(placed.slot, &placed.ns, moved);
@@ -98,25 +123,70 @@ impl CommitWork<'_> {
         self.touch(Changed { slot: *slot, ns: ns.clone(), kind: *kind, key: key.clone(), version: record.version, live, removed: false });
     }
 
+    fn should_split(&self, placed: &Placed, record: &Record) -> bool {
+        self.formats.may_split && !placed.evictable && is_large(record)
+    }
+
+    /// Splits a collection that was stored whole in an earlier cluster format. Its fingerprint differs from that of a split replica.
+    pub(super) fn split_if_whole(&mut self, placed: &Placed, held: &HeldRecord) {
+        if let HeldRecord { record: Some(record @ Record { state: State::Typed(_), .. }), parts: None, is_cached: false, .. } = held
+            && self.should_split(placed, record)
+        {
+            self.put_row(placed, record, Some(held));
+        }
+    }
+
     /// Replaces `held` at `self.row` of the tables with `record`.
     fn put_row(&mut self, placed: &Placed, record: &Record, held: Option<&HeldRecord>) {
         if let Some(insertion) = held.and_then(|held| held.insertion) {
             self.batch.remove(RowTable::Evictable, &insertion.to_be_bytes());
         }
-        let insertion = placed.evictable.then(|| self.insert_evictable());
-        let stored = StoredRecord::of(record, insertion);
-        self.decoded.keep(&stored, record, self.options.memory_bytes_max);
+        let is_split = self.should_split(placed, record);
+        let head;
+        let stored = match self.write_parts(held, is_split.then_some(record)) {
+            Some(parts) => {
+                head = encode(&StoredRecord::of(&head_of(record), None).state);
+                let value_bytes = match &record.state {
+                    State::Live(live) => live.value.len(),
+                    _ => record.as_typed().map_or(0, Typed::bytes),
+                };
+                let state = StoredState::Split { expires_at: record.expires_at(), value_bytes: value_bytes as u64, head: &head, parts };
+                StoredRecord { insertion: None, version: record.version, state, causes: record.causes.clone() }
+            }
+            None => StoredRecord::of(record, placed.evictable.then(|| self.insert_evictable())),
+        };
         stored.seal(&self.row, &mut self.sealed);
         self.batch.insert(RowTable::Records, &self.row, &self.sealed, held.is_none());
         if held.is_none() {
             self.batch.insert(RowTable::Names, &self.row[2..], &placed.slot.number().to_be_bytes(), true);
         }
-        let cost = record_cost(&self.row, self.sealed.len());
+        let cost = record_cost(&self.row, self.sealed.len()) + stored.parts().map_or(0, |parts| parts.cost);
         if let Some(held) = held {
             self.account_gone(placed.slot, held);
         }
         self.account_held(placed.slot, cost, placed.evictable);
-        self.count(placed.slot, &placed.ns, held, self.row_fingerprint(&self.sealed));
+        self.count(placed.slot, &placed.ns, held, self.counted(&stored, &self.sealed, Some(record), cost));
+    }
+
+    /// Replaces the parts of `held`, if it has any, with those of `record`. Returns the latter.
+    fn write_parts(&mut self, held: Option<&HeldRecord>, record: Option<&Record>) -> Option<StoredParts> {
+        for row in held.iter().flat_map(|held| &held.corrupt_parts) {
+            self.batch.remove(RowTable::Parts, row);
+        }
+        let (mut parts, old) = match held {
+            Some(HeldRecord { parts: Some(parts), record: old, .. }) => (*parts, old.as_ref()),
+            _ if record.is_some() => {
+                self.ledger.last_insertion += 1;
+                (StoredParts { id: self.ledger.last_insertion, ..StoredParts::default() }, None)
+            }
+            _ => return None,
+        };
+        parts::write(&mut self.batch, &mut parts, old, record);
+        match record.filter(|record| record.as_typed().is_some()) {
+            Some(record) => self.decoded.insert(self.row.clone(), record.clone()),
+            None => self.decoded.remove(&self.row),
+        };
+        record.is_some().then_some(parts)
     }
 
     fn insert_evictable(&mut self) -> u64 {
@@ -126,14 +196,14 @@ impl CommitWork<'_> {
     }
 
     /// Records how the change to `self.row` affects its slot's digest (E6).
-    fn count(&mut self, slot: Slot, ns: &Namespace, held: Option<&HeldRecord>, new: Option<Fingerprint>) {
+    fn count(&mut self, slot: Slot, ns: &Namespace, held: Option<&HeldRecord>, new: Option<CountedRow>) {
         if self.counting.key_for(&self.row).is_none() {
             return;
         }
         if held.is_some_and(|held| held.before.is_none()) {
             self.recount.insert(slot);
         }
-        let old = held.and_then(|held| held.row_fingerprint);
+        let old = held.and_then(|held| held.counted);
         if old != new {
             self.differences.push(BucketDifference::of(slot, ns.clone(), &self.row, old, new));
         }
@@ -148,6 +218,7 @@ impl CommitWork<'_> {
         if held.is_cached {
             return self.stage(None, Some(held));
         }
+        self.write_parts(Some(held), None);
         self.batch.remove(RowTable::Records, &self.row);
         self.batch.remove(RowTable::Names, &self.row[2..]);
         if let Some(insertion) = held.insertion {

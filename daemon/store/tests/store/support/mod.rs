@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros};
-use isochrone_replica::{Live, Record};
+use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, Slot, Version, WallMicros};
+use isochrone_replica::{Edit, EditStamp, Live, Record};
 use isochrone_store::{Driver, Durability, Medium, Placed, SimDisk, Store, StoreOptions, Write, WriteSet};
 
 pub(crate) fn run<T>(future: impl Future<Output = T>) -> T {
@@ -111,4 +111,21 @@ pub(crate) async fn cache(store: &Store, text: &str, record: Record) {
         store.commit(set).await.expect("commits");
     }
     tokio::time::sleep(Duration::from_millis(2)).await;
+}
+
+/// Applies a Redis command's edit, which `node` makes at the time `hlc`.
+pub(crate) fn edited(held: Option<Record>, edit: Edit, node: u128, hlc: u64) -> Record {
+    let version = Version { node: NodeId(node), ..version(hlc) };
+    Record::edited(held, edit, &EditStamp { version, now: WallMicros(0), stable: Hlc::ZERO, settled: Hlc(hlc.saturating_sub(200)) })
+}
+
+/// Waits until the digests are built, and returns their roots.
+pub(crate) async fn roots(store: &Store) -> Vec<u128> {
+    for _ in 0..100_000 {
+        if let Some(roots) = store.slot_roots(|_, _| true) {
+            return roots;
+        }
+        tokio::task::yield_now().await;
+    }
+    panic!("the records were not counted");
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::CacheKeeper;
 use crate::eventual::cache::block::{BlockPosition, BlockRecord, read_heads};
 use crate::eventual::cache::directory::FileHandle;
+use crate::eventual::cache::entries::FlushedEntry;
 use crate::eventual::cache::files::{CacheFile, Stream};
 use crate::log::checkpoint::StorageFailure;
 
@@ -105,15 +106,17 @@ impl CacheKeeper {
         self.cache.meters.cache_compacted_bytes.increment(self.files.block.bytes() as u64);
         for (record, (_, location)) in records.iter().zip(self.files.append(Stream::Committed)?) {
             self.files.set_live(record.location, false);
-            let is_live = self.cache.edit(record.slot, |entries| {
-                let position = entries.intact(record.name);
-                let is_current = |position: &usize| entries.flushed_at(*position).is_some_and(|(_, at)| at == record.location);
-                position
-                    .filter(is_current)
-                    .and_then(|position| entries.put_flushed(Some(position), record.name, &record.head, location))
-                    .is_some()
+            self.cache.edit(record.slot, |entries| {
+                let position = entries.intact(record.name)?;
+                let flushed = entries.flushed_at(position).filter(|flushed| flushed.location == record.location)?;
+                let moved = FlushedEntry { location, ..flushed };
+                entries.put_flushed(Some(position), record.name, &moved)?;
+                self.files.set_live(location, true);
+                if !moved.touch.is_empty() {
+                    self.files.live.touches.set(location.id(), moved.touch.into());
+                }
+                Some(())
             });
-            self.files.set_live(location, is_live);
         }
         Ok(())
     }

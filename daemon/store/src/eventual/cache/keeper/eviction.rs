@@ -18,6 +18,7 @@ use super::{CacheKeeper, purge, push};
 use crate::Changed;
 use crate::eventual::cache::Cache;
 use crate::eventual::cache::entries::{EntryFlags, EntryState, NEVER, SlotEntries, Ticket, second_of};
+use crate::eventual::cached_read::PREFETCH_KEYS;
 use crate::eventual::memory::GhostNames;
 
 /// The small queue holds the number of entries divided by this.
@@ -183,9 +184,13 @@ impl CacheKeeper {
     pub(super) fn evict(&mut self, now: WallMicros, steps: usize, evicted: &mut Evictions) {
         let cache = Arc::clone(&self.cache);
         let now = second_of(now);
-        for _ in 0..steps {
+        for step in 0..steps {
             if !self.is_over_budget() {
                 return;
+            }
+            if step.is_multiple_of(PREFETCH_KEYS) {
+                // Most victims of a busy cache have never been used.
+                cache.prefetch_tickets(self.eviction.on_disk.small.iter().chain(&self.eviction.memory_only.small));
             }
             let Some((ticket, candidate)) = self.eviction.next_candidate(&cache, now) else { return };
             cache.edit(ticket.slot, |entries| {

@@ -10,9 +10,12 @@ use tokio::time::Instant;
 
 use super::{CacheKeeper, purge, push};
 use crate::Driver;
+use crate::codec::encode;
 use crate::eventual::cache::Cache;
-use crate::eventual::cache::entries::{EntryFlags, SlotEntries, Ticket};
+use crate::eventual::cache::entries::{EntryFlags, FlushedEntry, SlotEntries, Ticket};
 use crate::eventual::cache::files::Stream;
+use crate::eventual::cache::touch::{REWRITTEN_BYTES_MAX, Touch};
+use crate::eventual::cached_read::PREFETCH_KEYS;
 use crate::log::checkpoint::StorageFailure;
 
 /// The period of background flushes.
@@ -118,10 +121,13 @@ impl CacheKeeper {
         let written_max = self.files.written_bytes() + FLUSH_BYTES_MAX;
         let mut tickets = Vec::new();
         let steps = if self.is_flush_urgent() { steps } else { 0 };
-        for _ in 0..steps.max(STEPS_PER_FLUSH * idle_flushes) {
+        for step in 0..steps.max(STEPS_PER_FLUSH * idle_flushes) {
             let is_urgent = self.is_flush_urgent();
             if !is_urgent && idle_flushes == 0 || self.files.written_bytes() >= written_max {
                 break;
+            }
+            if is_urgent && step.is_multiple_of(PREFETCH_KEYS) {
+                cache.prefetch_tickets(&self.flushes.tickets);
             }
             let Some(ticket) = self.flushes.pop(is_urgent) else { break };
             let mut entries = cache.lock(ticket.slot);
@@ -186,11 +192,28 @@ impl CacheKeeper {
             self.cache.edit(ticket.slot, |entries| {
                 let Some(position) = entries.redeem(ticket).filter(|position| may_flush(entries, *position)) else { return };
                 let name = entries.name_at(position).copy_into(&mut name_bytes);
-                entries.put_flushed(Some(position), name, &head, location);
+                entries.put_flushed(Some(position), name, &FlushedEntry::new(head, location));
                 self.files.set_live(location, true);
             });
         }
         Ok(())
+    }
+
+    /// If a write has left a large flushed string as it was, makes the entry a flushed one again by saving a touch.
+    pub(super) fn touch(&mut self, entries: &mut SlotEntries, position: usize) -> Option<()> {
+        let outdated = entries.outdated_at(position)?;
+        let location = outdated.location;
+        if location.length <= REWRITTEN_BYTES_MAX || entries.has(position, EntryFlags::MEMORY_ONLY) || !self.files.live.is_live(location) {
+            return None;
+        }
+        let written = if outdated.touch.is_empty() { outdated.head.version } else { Touch::decode(&outdated.touch)?.written };
+        let touch = Touch::of(&entries.copy_at(position)?, &outdated.head, written)?;
+        let encoded = encode(&touch);
+        let mut name_bytes = Vec::new();
+        let name = entries.name_at(position).copy_into(&mut name_bytes);
+        entries.put_flushed(Some(position), name, &FlushedEntry { head: touch.head, location, touch: encoded.clone().into() })?;
+        self.files.live.touches.set(location.id(), encoded);
+        Some(())
     }
 
     fn requeue(&mut self, tickets: &[Ticket]) {

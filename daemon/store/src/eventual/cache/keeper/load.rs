@@ -12,9 +12,10 @@ use super::{CacheKeeper, Evictions};
 use crate::eventual::cache::Cache;
 use crate::eventual::cache::block::{BlockPosition, BlockRecord, EntryHead, FileId, Location, read_heads};
 use crate::eventual::cache::directory::CacheDirectory;
-use crate::eventual::cache::entries::Ticket;
+use crate::eventual::cache::entries::{FlushedEntry, Ticket};
 use crate::eventual::cache::files::CacheFiles;
 use crate::eventual::cache::policies::CachePolicies;
+use crate::eventual::cache::touch::Touch;
 use crate::eventual::layers::RowLayers;
 use crate::eventual::memory::BorrowedName;
 use crate::{Medium, OpenError, StoreOptions};
@@ -139,13 +140,19 @@ impl CacheKeeper {
 
     /// Returns the entry's ticket, unless it is pinned.
     fn load_record(&mut self, record: &BlockRecord<'_>) -> Option<Ticket> {
-        let BlockRecord { slot, name, ref head, location } = *record;
+        let BlockRecord { slot, name, head, location } = *record;
+        let touch = self.files.live.touches.take_unloaded(location.id());
+        let head = if touch.is_empty() { Some(head) } else { Touch::decode(&touch).map(|touch| touch.head) };
+        let flushed = head.map(|head| FlushedEntry { head, location, touch: touch.into() });
         if let Some(ns) = name.namespace() {
             self.cache.namespaces.record_entry(&ns);
         }
         self.cache.edit(slot, |entries| {
             // A key has at most one live record.
-            let position = if entries.position_of(name).is_none() { entries.put_flushed(None, name, head, location) } else { None };
+            let position = match &flushed {
+                Some(flushed) if entries.position_of(name).is_none() => entries.put_flushed(None, name, flushed),
+                _ => None,
+            };
             let Some(position) = position else {
                 self.files.set_live(location, false);
                 return None;

@@ -56,7 +56,7 @@ pub(crate) struct CacheKeeper {
 
 impl CacheKeeper {
     /// Removes pending writes from the queue, for the next commit to register.
-    pub(crate) fn claim_pending(&mut self) -> (Vec<ClaimedWrite>, PendingFacts) {
+    pub(crate) fn claim_pending(&mut self, may_touch: bool) -> (Vec<ClaimedWrite>, PendingFacts) {
         let cache = Arc::clone(&self.cache);
         self.adopt_policies();
         self.remove_damaged();
@@ -70,6 +70,9 @@ impl CacheKeeper {
             for pending in pending.by_ref().take(PREFETCH_KEYS) {
                 let value = cache.edit(pending.slot, |entries| {
                     let position = entries.position_of(pending.name()).filter(|position| entries.has(*position, EntryFlags::NEW))?;
+                    if may_touch {
+                        self.touch(entries, position);
+                    }
                     Some(self.claim(pending.slot, entries, position))
                 });
                 claimed.push(ClaimedWrite { pending, value });

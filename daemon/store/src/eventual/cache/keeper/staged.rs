@@ -7,8 +7,8 @@ use isochrone_ident::{Key, Kind, Namespace, Slot, Version};
 use isochrone_replica::Record;
 
 use super::CacheKeeper;
-use crate::eventual::cache::block::{EntryHead, Location};
-use crate::eventual::cache::entries::{EntryFlags, SlotEntries};
+use crate::eventual::cache::block::Location;
+use crate::eventual::cache::entries::{EntryFlags, FlushedEntry, SlotEntries};
 use crate::eventual::cache::files::Stream;
 use crate::eventual::cache::policies::CachePolicies;
 use crate::eventual::cache::with_own_bytes;
@@ -26,7 +26,7 @@ pub(crate) struct StagedChange {
     /// `None` removes the entry.
     pub(crate) record: Option<Record>,
     /// Set once the record is in a cache file.
-    written: Option<(EntryHead, Location)>,
+    written: Option<FlushedEntry>,
 }
 
 impl StagedChange {
@@ -82,7 +82,7 @@ impl CacheKeeper {
         self.files.take_sync_job(Stream::Committed).run()?;
         for (change, (head, location)) in staged.values_mut().filter(|change| change.record_to_write(&self.policies).is_some()).zip(written)
         {
-            change.written = Some((head, location));
+            change.written = Some(FlushedEntry::new(head, location));
             planned.push((location, true));
         }
         Ok(self.unsaved_rows(&planned))
@@ -135,8 +135,8 @@ impl CacheKeeper {
         if let Some(outdated) = held.and_then(|position| entries.location_at(position)) {
             self.files.set_live(outdated, false);
         }
-        if let Some((_, location)) = change.written {
-            self.files.set_live(location, true);
+        if let Some(written) = &change.written {
+            self.files.set_live(written.location, true);
         }
         self.cache.memory.invalidate(name);
         if is_overwritten && let Some(position) = held {
@@ -144,11 +144,11 @@ impl CacheKeeper {
                 entries.put_dirty(held, name, &merged);
             }
             // The direct write is pending, and its registration kills this record.
-            entries.replace_outdated(position, change.written.map(|(_, location)| location));
+            entries.replace_outdated(position, change.written.clone());
             return;
         }
         let position = match &change.written {
-            Some((head, location)) => entries.put_flushed(held, name, head, *location),
+            Some(written) => entries.put_flushed(held, name, written),
             None => entries.put_dirty(held, name, &with_own_bytes(record)),
         };
         let Some(position) = position else { return };

@@ -1,0 +1,14 @@
+//! Cluster formats. A daemon writes nothing of a format until every member can read it.
+
+/// The first cluster format in which an `Idempotency-Key` is scoped to its token.
+pub(crate) const SCOPED_KEYS: u32 = 2;
+/// The first cluster format with Redis objects and flush times.
+pub(crate) const REDIS_OBJECTS: u32 = 3;
+/// The first cluster format with the messages and object parts of the C rules.
+pub(crate) const CACHE_RULES: u32 = 4;
+/// The first cluster format in which evictable keys are stored in cache files.
+pub(crate) const CACHE_FILES: u32 = 5;
+/// The first cluster format with split records, compressed batches and announced values.
+pub(crate) const SMALL_WRITES: u32 = 6;
+/// The highest cluster format that this build can write.
+pub(crate) const FORMAT_MAX: u32 = 6;
