@@ -60,7 +60,8 @@ fn random_redis_write(random: &mut StdRng, held: Option<Record>, node: u128, hlc
 }
 
 fn random_write(random: &mut StdRng, reference: &Store, kind: Kind, hlc: u64) -> Placed {
-    let node = random.random_range(1..=1 + u128::from(hlc / 150).min(2));
+    // Later writers sort before earlier ones, which changes their indexes.
+    let node = 3 - random.random_range(0..=u128::from(hlc / 150).min(2));
     let mut names = |prefix: &str, most: u32| -> Vec<Bytes> {
         (0..random.random_range(0..=most)).map(|_| format!("{prefix} {}", random.random_range(0..200)).into()).collect()
     };
@@ -68,7 +69,7 @@ fn random_write(random: &mut StdRng, reference: &Store, kind: Kind, hlc: u64) ->
     let change = match kind {
         Kind::Value => return placed("data", "k", random_redis_write(random, held(reference, kind), node, hlc)),
         _ if hlc.is_multiple_of(170) => {
-            let upkeep = Upkeep { skew_ms: 0, stable: version(hlc << 24).hlc, claim_ms: 0, actor: Actor { node: NodeId(1), life: 1 } };
+            let upkeep = Upkeep { skew_ms: 0, stable: version(hlc << 24).hlc, claim_ms: 0, actor: Actor { node: NodeId(3), life: 1 } };
             return write("data", kind, "k", Write::Prune(upkeep));
         }
         Kind::Counter => Change::Count { add: 1, claim },
