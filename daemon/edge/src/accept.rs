@@ -86,12 +86,15 @@ impl Listener {
         for (socket, acceptor) in sockets.into_each().zip(acceptors) {
             let name = format!("{name}-{}", acceptor.thread);
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(ListenError::Thread)?;
+            let mut phase = acceptor.shared.phase.clone();
             let body = move || {
                 runtime.block_on(async move {
                     match TcpListener::from_std(socket) {
                         Ok(listener) => acceptor.run(listener).await,
                         Err(error) => tracing::error!(%error, "cannot use the listener's socket"),
                     }
+                    // Other threads may still use tasks of this one, such as upstream connections.
+                    while phase.changed().await.is_ok() {}
                 });
             };
             std::thread::Builder::new().name(name).spawn(body).map_err(ListenError::Thread)?;
@@ -121,6 +124,11 @@ impl Listener {
 
     /// Stops accepting, completes every accepted request, and shuts down. Connections that are still open after `within` are closed.
     pub async fn drain(mut self, within: Duration) -> Drained {
+        self.drain_connections(within).await
+    }
+
+    /// Like [`Self::drain`], but the threads and the tasks that requests have spawned on them run until the listener is dropped.
+    pub async fn drain_connections(&mut self, within: Duration) -> Drained {
         self.phase.send_replace(Phase::Draining);
         if timeout(within, self.ended.recv()).await.is_ok() {
             return Drained { cut: 0 };
@@ -328,4 +336,50 @@ async fn reject(mut stream: TcpStream, response: Bytes) {
     };
     // The client may have disconnected. It is rejected either way.
     let _ = timeout(Duration::from_millis(500), send).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    /// Hands each connection to a task that echoes one byte, and does not wait for it.
+    struct DetachedEcho(ConnectionMeter);
+
+    impl ConnectionServer for DetachedEcho {
+        fn meter(&self) -> &ConnectionMeter {
+            &self.0
+        }
+
+        fn connections_max(&self) -> usize {
+            2
+        }
+
+        fn turned_away(&self) -> Option<Bytes> {
+            None
+        }
+
+        async fn serve(self: Arc<Self>, mut stream: TcpStream, _: SocketAddr, _: watch::Receiver<Phase>) {
+            tokio::spawn(async move {
+                let byte = stream.read_u8().await?;
+                stream.write_u8(byte).await
+            });
+        }
+    }
+
+    #[tokio::test]
+    async fn tasks_that_requests_have_spawned_outlive_the_drain_and_end_with_the_listener() {
+        let sockets = Sockets::bind(([127, 0, 0, 1], 0).into(), 2).expect("bound");
+        let mut listener = Listener::start("test", sockets, DetachedEcho(ConnectionMeter::of("proxy"))).expect("started");
+        let mut first = TcpStream::connect(listener.address()).await.expect("connected");
+        let mut second = TcpStream::connect(listener.address()).await.expect("connected");
+        assert_eq!(listener.drain_connections(Duration::from_secs(30)).await, Drained { cut: 0 });
+        // Long enough for a thread to exit.
+        sleep(Duration::from_millis(100)).await;
+        first.write_u8(7).await.expect("sent");
+        assert_eq!(first.read_u8().await.ok(), Some(7));
+        drop(listener);
+        assert!(second.read_u8().await.is_err());
+    }
 }

@@ -106,12 +106,12 @@ impl SiteListeners {
     }
 
     /// Finishes the requests in flight. Returns how many connections were closed at the timeout.
-    pub(crate) async fn drain(self, within: Duration) -> usize {
+    pub(crate) async fn drain(mut self, within: Duration) -> usize {
         self.tcp.iter().for_each(|listener| listener.advertise_http3(None));
-        let tcp = futures_util::future::join_all(self.tcp.into_iter().map(|listener| listener.drain(within)));
+        let tcp = futures_util::future::join_all(self.tcp.iter_mut().map(|listener| listener.drain_connections(within)));
         let http3 = async {
-            match self.http3 {
-                Some(http3) => http3.drain(within).await.cut,
+            match &mut self.http3 {
+                Some(http3) => http3.drain_connections(within).await.cut,
                 None => 0,
             }
         };

@@ -108,6 +108,7 @@ impl Http3Listener {
             unvalidated: Arc::new(Semaphore::new(UNVALIDATED_MAX)),
             _running: running,
         };
+        let mut phase = acceptor.phase.clone();
         let body = move || {
             runtime.block_on(async move {
                 let config = acceptor.certificate.base.clone();
@@ -115,6 +116,7 @@ impl Http3Listener {
                     Ok(endpoint) => acceptor.run(endpoint).await,
                     Err(error) => tracing::error!(%error, "cannot use the HTTP/3 socket"),
                 }
+                while phase.changed().await.is_ok() {}
             });
         };
         std::thread::Builder::new().name("edge-http3".to_owned()).spawn(body).map_err(ListenError::Thread)?;
@@ -129,6 +131,11 @@ impl Http3Listener {
 
     /// Stops accepting, completes every accepted request, and shuts down. Connections that are still open after `within` are closed.
     pub async fn drain(mut self, within: Duration) -> Drained {
+        self.drain_connections(within).await
+    }
+
+    /// Like [`Self::drain`], but the thread and the tasks that requests have spawned on it run until the listener is dropped.
+    pub async fn drain_connections(&mut self, within: Duration) -> Drained {
         self.phase.send_replace(Http3Phase::Draining);
         if timeout(within, self.ended.recv()).await.is_ok() {
             return Drained { cut: 0 };

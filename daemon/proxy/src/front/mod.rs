@@ -129,6 +129,11 @@ impl ProxyListener {
     pub async fn drain(self, within: Duration) -> Drained {
         self.listener.drain(within).await
     }
+
+    /// Like [`Self::drain`], but its threads run until it is dropped. Their upstream connections may serve a proxy's other listeners.
+    pub async fn drain_connections(&mut self, within: Duration) -> Drained {
+        self.listener.drain_connections(within).await
+    }
 }
 
 /// Binds an address for this many threads (0 means one per core), for [`ProxyListenerOptions::inherited`]. A caller that keeps the sockets
