@@ -6,13 +6,17 @@ use instant_acme::{Account, ExternalAccountKey, NewAccount};
 use isochrone_config::CaSpec;
 
 use crate::StoreError;
-use crate::error::OrderError;
+use crate::error::{OrderError, kind};
 use crate::record::{CaRecord, Failure, retry_time};
 use crate::renewal::{Renewal, Stored};
 use crate::transport::CaTransport;
 
 fn key_of(ca: &CaSpec) -> String {
     format!("ca/{}", ca.directory)
+}
+
+fn binding_of(ca: &CaSpec) -> Option<&String> {
+    ca.eab.as_ref().map(|(id, _)| id)
 }
 
 /// Decodes base64 in either alphabet, with or without padding.
@@ -71,6 +75,7 @@ impl Renewal<'_> {
             let sealed = self.shared.keys.seal(&key_of(ca), &credentials).await?;
             let mut stored = self.ca_record(ca).await?;
             stored.value.account = Some(sealed);
+            stored.value.binding = binding_of(ca).cloned();
             stored.write(&*self.shared.cluster, None, Some(&lease)).await?;
             tracing::info!(directory = ca.directory, account = account.id(), "created an ACME account");
             Ok(account)
@@ -79,11 +84,29 @@ impl Renewal<'_> {
     }
 
     async fn stored_account(&self, ca: &CaSpec, transport: &CaTransport) -> Result<Option<Account>, OrderError> {
-        let Some(sealed) = self.ca_record(ca).await?.value.account else { return Ok(None) };
+        let record = self.ca_record(ca).await?.value;
+        let Some(sealed) = record.account else { return Ok(None) };
+        // Only a new account can be bound to another key (RFC 8555 section 7.3.4).
+        if record.binding.as_ref().zip(binding_of(ca)).is_some_and(|(bound, configured)| bound != configured) {
+            return Ok(None);
+        }
         let opened = self.shared.keys.open(&key_of(ca), &sealed).await?;
         let Some(credentials) = opened.and_then(|bytes| serde_json::from_slice(&bytes).ok()) else { return Ok(None) };
         let account = Account::builder_with_http(Box::new(transport.clone())).from_credentials(credentials).await;
         account.map(Some).map_err(|error| OrderError::from(error).of_ca())
+    }
+
+    /// Whether the CA refuses the account itself. After a refused order, `unauthorized` can mean the account or the name.
+    pub(crate) async fn is_refused(&self, account: &Account) -> bool {
+        let contact = self.contact();
+        match account.update_contacts(&Vec::from_iter(contact.as_deref())).await {
+            Err(instant_acme::Error::Api(problem)) => matches!(kind(&problem), "unauthorized" | "accountDoesNotExist"),
+            _ => false,
+        }
+    }
+
+    fn contact(&self) -> Option<String> {
+        self.settings.spec.email.as_ref().map(|email| format!("mailto:{email}"))
     }
 
     async fn register(&self, ca: &CaSpec, transport: &CaTransport) -> Result<(Account, Vec<u8>), OrderError> {
@@ -91,7 +114,8 @@ impl Renewal<'_> {
             let secret = decode_secret(secret.expose()).ok_or_else(|| OrderError::Ca("`eab.hmac_key` is not base64".to_owned()));
             secret.map(|secret| ExternalAccountKey::new(id.clone(), &secret))
         });
-        let (binding, contact) = (binding.transpose()?, self.settings.spec.email.as_ref().map(|email| format!("mailto:{email}")));
+        let binding = binding.transpose()?;
+        let contact = self.contact();
         let contact = Vec::from_iter(contact.as_deref());
         let request = NewAccount { contact: &contact, terms_of_service_agreed: true, only_return_existing: false };
         let created =

@@ -20,6 +20,9 @@ pub(crate) enum OrderError {
     /// This name cannot be validated or is not allowed.
     #[error("{0}")]
     Name(String),
+    /// The CA has failed on an order that it had just created or returned. It may be down, or fail only for this name.
+    #[error("{0}")]
+    Interrupted(String),
     /// The CA has rejected several nonces in a row. The order can continue at once (RFC 8555 section 6.5).
     #[error("the CA keeps rejecting its own nonces")]
     BadNonce,
@@ -36,6 +39,14 @@ impl OrderError {
             other => other,
         }
     }
+
+    /// The same error, for a step of an existing order. If the CA is down, the first step of the next attempt shows that.
+    pub(crate) fn of_order(self) -> Self {
+        match self {
+            Self::Ca(reason) => Self::Interrupted(reason),
+            other => other,
+        }
+    }
 }
 
 impl From<instant_acme::Error> for OrderError {
@@ -49,7 +60,6 @@ impl From<instant_acme::Error> for OrderError {
         match kind(&problem) {
             "badNonce" => Self::BadNonce,
             "accountDoesNotExist" => Self::AccountGone(reason),
-            "unauthorized" if reason.contains("deactivated") => Self::AccountGone(reason),
             "rateLimited" => Self::RateLimited(reason),
             "serverInternal" | "userActionRequired" | "externalAccountRequired" => Self::Ca(reason),
             _ if problem.status.is_some_and(|status| status >= 500) => Self::Ca(reason),
@@ -58,7 +68,7 @@ impl From<instant_acme::Error> for OrderError {
     }
 }
 
-fn kind(problem: &Problem) -> &str {
+pub(crate) fn kind(problem: &Problem) -> &str {
     problem.r#type.as_deref().map_or("unknown", |kind| kind.strip_prefix(PROBLEM_PREFIX).unwrap_or(kind))
 }
 

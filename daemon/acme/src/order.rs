@@ -39,7 +39,10 @@ impl Renewal<'_> {
         let account = self.account(ca, transport).await?;
         let (mut order, pending, key) = match self.resume(&account, ca, &record.value).await? {
             Some(resumed) => resumed,
-            None => self.begin(&account, ca, record).await?,
+            None => match self.begin(&account, ca, record).await {
+                Err(OrderError::Name(reason)) if self.is_refused(&account).await => return Err(OrderError::AccountGone(reason)),
+                result => result?,
+            },
         };
         let mut records = Vec::new();
         let chain = self.complete(&mut order, &key, transport, &mut records).await;
@@ -52,7 +55,8 @@ impl Renewal<'_> {
                 );
             }
         }
-        let (chain, now) = (chain?, self.shared.now());
+        let chain = chain.map_err(OrderError::of_order)?;
+        let now = self.shared.now();
         let unusable = |why: &dyn std::fmt::Display| OrderError::Name(format!("the CA issued an unusable certificate: {why}"));
         let Certificate { names, not_before, not_after, .. } =
             Certificate::from_pem(&chain, key.into()).map_err(|error| unusable(&error))?;

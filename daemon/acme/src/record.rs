@@ -77,6 +77,8 @@ pub(crate) struct Failure {
 pub(crate) struct CaRecord {
     /// The account's URL and key.
     pub(crate) account: Option<Sealed>,
+    /// The id of the external key to which the account was bound. `None` if there is none, or it is unknown.
+    pub(crate) binding: Option<String>,
     pub(crate) failure: Option<Failure>,
 }
 

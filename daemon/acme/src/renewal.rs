@@ -31,6 +31,8 @@ const LEASE: Duration = Duration::from_secs(15);
 const NONCE_RETRIES_MAX: usize = 10;
 /// The fallback is used once the first CA has failed this often in a row.
 const FALLBACK_AFTER: usize = 2;
+/// How often a name checks whether a CA's long back-off has been ended by an operator's renewal.
+const CA_CHECK_INTERVAL: i64 = 1800;
 /// The bounds on the time between two requests for a renewal window, and the time after a failed one (RFC 9773 section 4.3).
 const WINDOW_CHECK_MIN: i64 = 60;
 const WINDOW_CHECK_MAX: i64 = 86_400;
@@ -142,10 +144,12 @@ impl SharedParts {
         self.locked(&key_of(name), work).await
     }
 
-    /// Makes a name due now, and ends its own back-off.
+    /// Makes a name due now. Its next attempt ignores every back-off.
     pub(crate) async fn force(&self, name: &str) -> Result<(), StoreError> {
         let mut record = self.read_name(name).await?;
-        (record.value.is_forced, record.value.failure) = (true, None);
+        record.value.is_forced = true;
+        record.value.failure = None;
+        record.value.limited_until.clear();
         record.write(&*self.cluster, Some(record.value.ttl(self.now())), None).await
     }
 }
@@ -184,6 +188,9 @@ impl Renewal<'_> {
         let (cas, now) = (&self.settings.spec.cas, self.shared.now());
         let pending = record.order.as_ref().and_then(|order| cas.iter().position(|ca| ca.directory == order.directory));
         let first = pending.unwrap_or(self.failures / self.settings.spec.challenges.len().max(1));
+        if record.is_forced && record.failure.is_none() {
+            return Ok(Ok(&cas[first]));
+        }
         let mut waits = Vec::new();
         for ca in cas.iter().cycle().skip(first % cas.len()).take(cas.len()) {
             if let Some(until) = record.limited_until.get(&ca.directory).filter(|until| now < **until) {
@@ -192,7 +199,7 @@ impl Renewal<'_> {
                 continue;
             }
             let Some(failure) = self.ca_backoff(ca).await? else { return Ok(Ok(ca)) };
-            waits.push((failure.retry_at, failure.reason));
+            waits.push((failure.retry_at.min(now + CA_CHECK_INTERVAL), failure.reason));
             if failure.count < FALLBACK_AFTER {
                 break;
             }
@@ -247,8 +254,15 @@ impl Renewal<'_> {
                 (own, None)
             }
             OrderError::RateLimited(_) => {
-                record.value.limited_until.insert(ca.directory.clone(), retry_time(now, retry_after));
-                (own, Some((reason.as_str(), None)))
+                // It outlasts the name's own back-off, so that the next attempt goes to the fallback.
+                record.value.limited_until.insert(ca.directory.clone(), retry_time(now, retry_after).max(own.retry_at + 2));
+                (own, None)
+            }
+            OrderError::Interrupted(_) => {
+                if self.failures > 0 {
+                    record.value.order = None;
+                }
+                (Failure { retry_at: own.retry_at.max(retry_time(now, retry_after)), ..own }, None)
             }
             OrderError::AccountGone(_) => {
                 self.drop_account(ca).await?;

@@ -13,9 +13,9 @@ use isochrone_ident::lock;
 use isochrone_tls::{Certificate, map_in_parallel};
 use rand::SeedableRng;
 use rustls_pki_types::PrivatePkcs8KeyDer;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::OrderError;
 use crate::messages::{PeerMessage, encode};
@@ -27,7 +27,10 @@ use crate::{AcmeParts, CertificateState, CertificateStatus, Disk, StoreError};
 
 /// Concurrent reads of records, and concurrent orders.
 const READS_MAX: usize = 32;
-const ORDERS_MAX: usize = 8;
+const ORDERS_MAX: usize = 128;
+/// Concurrent orders that began less than [`SLOW_ORDER_TIME`] ago. Older ones mostly wait for DNS or the CA, and must not hold up others.
+const NEW_ORDERS_MAX: usize = 8;
+const SLOW_ORDER_TIME: Duration = Duration::from_secs(3);
 /// The seconds until a name is checked again while another daemon has its lock, or the store is unavailable.
 const BUSY_RETRY: i64 = 2;
 const STORE_RETRY: i64 = 5;
@@ -120,6 +123,7 @@ impl AcmeService {
     /// Reads and renews names as they become due. It never returns. Dropping it stops all work.
     pub async fn run(self: Arc<Self>) {
         let (mut reads, mut orders) = (JoinSet::new(), JoinSet::new());
+        let new_orders = Arc::new(Semaphore::new(NEW_ORDERS_MAX));
         loop {
             let now = self.shared.now();
             self.shared.tls.expire_challenges(now);
@@ -131,9 +135,10 @@ impl AcmeService {
                     reads.spawn(Arc::clone(&self).check(name, settings));
                 }
                 while let Some(settings) = schedule.settings.clone().filter(|_| orders.len() < ORDERS_MAX)
+                    && let Ok(permit) = Arc::clone(&new_orders).try_acquire_owned()
                     && let Some(name) = schedule.waiting.pop_front()
                 {
-                    orders.spawn(Arc::clone(&self).renew(name, settings));
+                    orders.spawn(Arc::clone(&self).renew_with_permit(name, settings, permit));
                 }
                 schedule.timers.first().map(|(at, _)| *at).filter(|at| *at > now)
             };
@@ -180,6 +185,16 @@ impl AcmeService {
             }
         }
         Ok(record)
+    }
+
+    /// Gives up the permit when the order turns out to be slow.
+    async fn renew_with_permit(self: Arc<Self>, name: String, settings: Arc<Settings>, permit: OwnedSemaphorePermit) {
+        let mut renewal = Box::pin(Arc::clone(&self).renew(name, settings));
+        if timeout(SLOW_ORDER_TIME, &mut renewal).await.is_err() {
+            drop(permit);
+            self.wake.notify_one();
+            renewal.await;
+        }
     }
 
     async fn renew(self: Arc<Self>, name: String, settings: Arc<Settings>) {
@@ -280,7 +295,7 @@ impl AcmeService {
         Some(Bytes::new())
     }
 
-    /// Orders a new certificate for a name now, whatever its own back-off. Returns false if the name has none from ACME.
+    /// Orders a new certificate for a name now, whatever the back-offs. Returns false if the name has none from ACME.
     ///
     /// # Errors
     /// If the request cannot be recorded.

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{HOST, USER_AGENT};
+use http::header::{CONTENT_LENGTH, HOST, USER_AGENT};
 use http::uri::PathAndQuery;
-use http::{HeaderValue, Request, Response};
+use http::{HeaderValue, Method, Request, Response};
 use http_body_util::{BodyExt, Limited};
 use isochrone_config::{TransferSpec, UpstreamSpec};
 
@@ -31,6 +31,10 @@ impl ServiceClient {
         let url = format!("{scheme}://{authority}");
         head.headers.insert(HOST, HeaderValue::from_str(authority.as_str()).map_err(|error| error.to_string())?);
         head.headers.entry(USER_AGENT).or_insert(HeaderValue::from_static(concat!("isochrone/", env!("CARGO_PKG_VERSION"))));
+        // Also over HTTP/2 (RFC 9110 section 8.6). Some CAs refuse a POST without it.
+        if head.method == Method::POST || !content.is_empty() {
+            head.headers.insert(CONTENT_LENGTH, content.len().into());
+        }
         head.uri = head.uri.path_and_query().cloned().unwrap_or(PathAndQuery::from_static("/")).into();
         let spec = PoolSpec {
             // No site's name has a line break.

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use rustls::sign::CertifiedKey;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
@@ -55,6 +55,12 @@ impl Certificate {
     /// [`CertificateError`].
     pub fn from_pem(chain: &str, key: PrivateKeyDer<'static>) -> Result<Self, CertificateError> {
         Self::new(isochrone_pem::certificates(chain.as_bytes()).map_err(|fault| CertificateError::Chain(fault.to_string()))?, key)
+    }
+
+    /// Whether `now` is within its validity.
+    #[must_use]
+    pub fn is_valid_at(&self, now: UnixTime) -> bool {
+        (self.not_before..=self.not_after).contains(&now.as_secs().cast_signed())
     }
 
     /// Whether it covers this host: a name, or an IP address as written in a URL.

@@ -10,6 +10,7 @@ use metrics::counter;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{ServerConfig, SignatureScheme};
+use rustls_pki_types::UnixTime;
 
 use crate::files::{FilePair, pairs_of};
 use crate::{Certificate, CertificateSource, ClientCa, ClusterTls, TlsError, Written};
@@ -60,7 +61,7 @@ impl FileCertificates {
 
 /// The certificates of a listener. New connections use the newest, and open ones keep theirs.
 ///
-/// An exact name takes precedence over a wildcard. For the same name, a certificate from ACME takes precedence over a file.
+/// A valid certificate takes precedence over an expired one, then an exact name over a wildcard, and then one from ACME over a file.
 #[derive(Debug)]
 pub struct CertificateStore {
     sources: Vec<CertificateSource>,
@@ -146,12 +147,14 @@ impl CertificateStore {
     }
 
     fn find_for(&self, name: &str, schemes: &[SignatureScheme]) -> Option<Arc<Certificate>> {
-        let (name, files) = (name.to_ascii_lowercase(), self.files.load());
-        let named = |name: &str| {
-            let issued = self.cluster.as_ref().and_then(|cluster| cluster.certificate(name));
-            choose(issued.iter().chain(files.by_name.get(name).into_iter().flatten()), schemes)
-        };
-        named(&name).or_else(|| named(&format!("*{}", &name[name.find('.')?..])))
+        let exact = name.to_ascii_lowercase();
+        let wildcard = exact.find('.').map(|dot| format!("*{}", &exact[dot..]));
+        let files = self.files.load();
+        let candidates = [exact].into_iter().chain(wildcard).flat_map(|name| {
+            let issued = self.cluster.as_ref().and_then(|cluster| cluster.certificate(&name));
+            issued.into_iter().chain(files.by_name.get(&*name).into_iter().flatten().cloned())
+        });
+        choose(candidates, schemes)
     }
 
     /// A rustls configuration with ALPN for HTTP/2 and HTTP/1.1, and without early data.
@@ -178,14 +181,24 @@ impl ResolvesServerCert for CertificateStore {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let (name, schemes) = (hello.server_name(), hello.signature_schemes());
         let may_get_first = name.is_none() || self.unknown_name == UnknownName::FirstFile;
-        let first = || may_get_first.then(|| choose(self.files.load().all.iter(), schemes)).flatten();
+        let first = || may_get_first.then(|| choose(self.files.load().all.iter().cloned(), schemes)).flatten();
         name.and_then(|name| self.find_for(name, schemes)).or_else(first).map(|certificate| Arc::clone(&certificate.key))
     }
 }
 
-/// The first certificate whose key type the client supports, or else the first.
-fn choose<'a>(mut candidates: impl Iterator<Item = &'a Arc<Certificate>> + Clone, schemes: &[SignatureScheme]) -> Option<Arc<Certificate>> {
-    candidates.clone().find(|certificate| certificate.key.key.choose_scheme(schemes).is_some()).or_else(|| candidates.next()).cloned()
+/// The first valid certificate whose key type the client supports. Without one, the first that meets the most of that.
+fn choose(candidates: impl Iterator<Item = Arc<Certificate>>, schemes: &[SignatureScheme]) -> Option<Arc<Certificate>> {
+    let now = UnixTime::now();
+    let mut imperfect = Vec::new();
+    for certificate in candidates {
+        let is_unsupported = !schemes.is_empty() && certificate.key.key.choose_scheme(schemes).is_none();
+        let is_invalid = !certificate.is_valid_at(now);
+        if !is_unsupported && !is_invalid {
+            return Some(certificate);
+        }
+        imperfect.push(((is_unsupported, is_invalid), certificate));
+    }
+    imperfect.into_iter().min_by_key(|(faults, _)| *faults).map(|(_, certificate)| certificate)
 }
 
 fn with_http(mut config: ServerConfig) -> ServerConfig {
@@ -252,6 +265,24 @@ mod tests {
         let (store, _) = load(directory.path(), Some(cluster));
         for (name, expected) in [("a.test", Some(exact)), ("b.test", Some(file)), ("c.test", Some(wildcard)), ("x.c.test", None)] {
             assert_eq!(store.find(name).map(|found| found.key.cert.clone()), expected.map(|expected| expected.key.cert.clone()), "{name}");
+        }
+    }
+
+    #[test]
+    fn any_valid_certificate_comes_before_an_expired_one() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let file = write(directory.path(), "a", "a.test");
+        let wildcard = write(directory.path(), "wildcard", "*.b.test");
+        let cluster = Arc::new(ClusterTls::new(0));
+        let (store, _) = load(directory.path(), Some(cluster.clone()));
+        for (name, valid) in [("a.test", Some(file)), ("www.b.test", Some(wildcard)), ("c.test", None)] {
+            let key = rcgen::KeyPair::generate().expect("a key");
+            let mut params = rcgen::CertificateParams::new([name.to_owned()]).expect("a name");
+            params.not_after = rcgen::date_time_ymd(2020, 1, 1);
+            let chain = vec![params.self_signed(&key).expect("signed").der().clone()];
+            let expired = Arc::new(Certificate::new(chain, key.into()).expect("a pair"));
+            cluster.set_certificate(name, Some(expired.clone()));
+            assert_eq!(store.find(name).expect("found").key.cert, valid.unwrap_or(expired).key.cert, "{name}");
         }
     }
 }

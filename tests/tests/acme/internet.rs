@@ -22,7 +22,7 @@ use tokio::runtime::Runtime;
 
 pub(crate) const TSIG_SECRET: &str = "c2VjcmV0IG9mIHRoZSBUU0lHIGtleSwgMzIgYnl0ZXM=";
 pub(crate) const EAB_KEY: &str = "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wG44nMEtx3MUAsUDkMTQ12W";
-const ZONE: &str = "$TTL 1\n@ SOA ns root 1 1 1 1 1\n@ NS ns\nns A 127.0.0.1\n* A 127.0.0.1\naway A 127.0.0.9\n";
+const ZONE: &str = "$TTL 1\n@ SOA ns root 1 1 1 1 1\n@ NS ns\nns A 127.0.0.1\n* A 127.0.0.1\naway A 127.0.0.9\n*.one CNAME lb.example.\n";
 
 /// A child process that is killed on drop.
 pub(crate) struct Running(pub(crate) Child);
@@ -51,12 +51,15 @@ pub(crate) struct RelayState {
 }
 
 pub(crate) struct Internet {
-    _servers: [Running; 2],
+    /// BIND and Pebble.
+    pub(crate) servers: Mutex<Vec<Running>>,
     pub(crate) runtime: Runtime,
     pub(crate) dir: tempfile::TempDir,
     pub(crate) state: Arc<RelayState>,
     pub(crate) directory: String,
-    /// The file with the CA that verifies `directory`.
+    /// The same without the relay.
+    pub(crate) pebble_directory: String,
+    /// The file with the CA that verifies both.
     pub(crate) ca_file: PathBuf,
     /// The root of the issued certificates, in PEM format.
     pub(crate) root: String,
@@ -108,7 +111,18 @@ impl Internet {
         runtime.spawn(relay_requests(relay, dir.path().to_owned(), Arc::new((client, pebble)), state.clone()));
         let (directory, root) =
             (format!("https://127.0.0.1:{relay_port}/dir"), root[root.find("-----BEGIN").expect("a certificate")..].to_owned());
-        Self { _servers: servers, runtime, ca_file: dir.path().join("ca.crt"), dir, state, directory, root, dns }
+        let pebble_directory = format!("https://{pebble}/dir");
+        Self {
+            servers: Mutex::new(servers.into()),
+            runtime,
+            ca_file: dir.path().join("ca.crt"),
+            dir,
+            state,
+            directory,
+            pebble_directory,
+            root,
+            dns,
+        }
     }
 
     /// How many requests with this start of a path the CA has accepted.

@@ -46,8 +46,11 @@ fn one_command_gives_chromium_a_site_over_http_2_and_3_and_a_restart_needs_no_ca
         (running, certificate)
     };
     let listeners = format!("--listen {tls} --set proxy.plain_listen={plain} --admin-listen {admin} --data-dir site");
-    let (running, first) =
-        start(&format!("--to {} --domain shop.test --acme-directory {} --acme-ca ca.crt {listeners}", origin.url(), internet.directory));
+    let (running, first) = start(&format!(
+        "--to {} --domain shop.test --acme-directory {} --acme-ca ca.crt {listeners}",
+        origin.url(),
+        internet.pebble_directory
+    ));
 
     trust(home, &internet.root);
     // Chromium ignores `Alt-Svc` for a certificate from a private root, unless it is told to use QUIC.
@@ -68,7 +71,6 @@ fn one_command_gives_chromium_a_site_over_http_2_and_3_and_a_restart_needs_no_ca
     }
 
     drop(running);
-    let requests = || internet.state.requests.load(std::sync::atomic::Ordering::Relaxed);
-    let before = requests();
-    assert_eq!((start("--data-dir site").1, requests()), (first, before));
+    lock(&internet.servers).clear();
+    assert_eq!(start("--data-dir site").1, first);
 }

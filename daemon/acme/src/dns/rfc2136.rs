@@ -58,14 +58,22 @@ fn signer(spec: &DnsSpec) -> Result<Option<TSigner>, UpdateError> {
     Ok(Some(TSigner::new(secret, algorithm, Name::from_ascii(name)?, FUDGE_SECONDS)?))
 }
 
-/// The zone that contains a name. Its SOA is in the answer or the authority section of any response about the name.
+/// The zone that contains a name. Its SOA is in the answer or the authority section of a response about the name, unless that is an alias.
+/// A wildcard can make it one (RFC 4592), and then its parents are tried.
 async fn zone_of(name: &Name, stream: &mut TcpStream) -> Result<Name, UpdateError> {
-    let mut query = Message::query();
-    query.add_query(Query::query(name.clone(), RecordType::SOA));
-    let response = exchange(&query, stream).await?;
-    let mut records = response.answers.iter().chain(&response.authorities);
-    let zone = records.find(|record| record.record_type() == RecordType::SOA && record.name.zone_of(name));
-    Ok(zone.ok_or("it has no zone with this name")?.name.clone())
+    let mut name = name.clone();
+    while !name.is_root() {
+        let mut query = Message::query();
+        query.add_query(Query::query(name.clone(), RecordType::SOA));
+        let response = exchange(&query, stream).await?;
+        let is_alias = response.answers.iter().any(|record| record.record_type() == RecordType::CNAME);
+        let mut records = response.answers.iter().chain(&response.authorities);
+        if !is_alias && let Some(zone) = records.find(|record| record.record_type() == RecordType::SOA && record.name.zone_of(&name)) {
+            return Ok(zone.name.clone());
+        }
+        name = name.base_name();
+    }
+    Err("it has no zone with this name".into())
 }
 
 async fn exchange(request: &Message, stream: &mut TcpStream) -> Result<Message, UpdateError> {

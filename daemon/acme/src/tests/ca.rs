@@ -1,6 +1,6 @@
 //! A model of an ACME CA. It does not check signatures; the tests against Pebble do.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base64::Engine;
@@ -38,6 +38,12 @@ pub(super) struct ModelCa {
     pub(super) window: Option<(i64, i64)>,
     /// Names whose DNS points to another server.
     pub(super) elsewhere: BTreeSet<&'static str>,
+    /// Like `refusal`, by the end of a name.
+    pub(super) name_refusals: BTreeMap<&'static str, (u16, &'static str, &'static str)>,
+    /// The accounts with numbers up to this one are deactivated.
+    pub(super) deactivated_through: usize,
+    /// Whether the orders of names that begin with `slow` stay pending.
+    pub(super) has_slow_orders: bool,
 }
 
 fn rfc3339(seconds: i64) -> String {
@@ -57,7 +63,20 @@ impl ModelCa {
     pub(super) fn new(url: &'static str) -> Self {
         let issuer = Issuer::new(CertificateParams::default(), KeyPair::generate().expect("a key"));
         let (accounts, orders, elsewhere) = Default::default();
-        Self { url, issuer, accounts, orders, requests: 0, refusal: None, retry_after: None, window: None, elsewhere }
+        Self {
+            url,
+            issuer,
+            accounts,
+            orders,
+            requests: 0,
+            refusal: None,
+            retry_after: None,
+            window: None,
+            elsewhere,
+            name_refusals: BTreeMap::new(),
+            deactivated_through: 0,
+            has_slow_orders: false,
+        }
     }
 
     /// When it issued each certificate.
@@ -68,15 +87,15 @@ impl ModelCa {
     pub(super) fn respond(&mut self, request: &Request<Bytes>, now: i64, is_served: Validator<'_>) -> Response<Bytes> {
         self.requests += 1;
         let (path, mut response) = (request.uri().path(), Response::builder().header("replay-nonce", format!("n{}", self.requests)));
-        if let Some((status, kind, _)) = self.refusal.filter(|(.., prefix)| path.starts_with(prefix)) {
-            response = self.retry_after.iter().fold(response, |response, seconds| response.header("retry-after", *seconds));
-            let response = response.status(status).header("content-type", "application/problem+json");
-            return response.body(problem(kind).to_string().into()).expect("a response");
-        }
         let jws: Value = serde_json::from_slice(request.body()).unwrap_or_default();
         let payload: Value = serde_json::from_slice(&decode(&jws["payload"])).unwrap_or_default();
         let parts: Vec<_> = path.split('/').skip(1).collect();
         let id = parts.get(1).and_then(|id| id.parse().ok()).unwrap_or(self.orders.len());
+        if let Some((status, kind, _)) = self.refusal_for(path, &jws, self.orders.get(id).map_or(&payload, |order| &order.request)) {
+            response = self.retry_after.iter().fold(response, |response, seconds| response.header("retry-after", *seconds));
+            let response = response.status(status).header("content-type", "application/problem+json");
+            return response.body(problem(kind).to_string().into()).expect("a response");
+        }
         let body = match parts[0] {
             "directory" => self.directory(),
             "nonce" => Value::Null,
@@ -90,13 +109,16 @@ impl ModelCa {
                 response = response.header("location", format!("{}/order/{id}", self.url));
                 self.order(id)
             }
+            "account" => json!({ "status": "valid" }),
             "order" => self.order(id),
             "authorization" => self.authorization(id),
             "challenge" => {
                 let name = self.orders[id].request["identifiers"][0]["value"].as_str().expect("a name");
                 let is_valid = !self.elsewhere.contains(name) && is_served(parts[2], name, &format!("token{id}"));
                 let accepted = self.challenge(id, parts[2]);
-                self.orders[id].status = if is_valid { "ready" } else { "invalid" };
+                if !(self.has_slow_orders && name.starts_with("slow")) {
+                    self.orders[id].status = if is_valid { "ready" } else { "invalid" };
+                }
                 accepted
             }
             "finalize" => self.finalize(id, &payload, now),
@@ -108,6 +130,17 @@ impl ModelCa {
             }
         };
         response.body(body.to_string().into()).expect("a response")
+    }
+
+    fn refusal_for(&self, path: &str, jws: &Value, order: &Value) -> Option<(u16, &'static str, &'static str)> {
+        let header: Value = serde_json::from_slice(&decode(&jws["protected"])).unwrap_or_default();
+        let account = header["kid"].as_str().and_then(|url| url.rsplit('/').next()?.parse::<usize>().ok());
+        if account.is_some_and(|number| number <= self.deactivated_through) {
+            return Some((401, "unauthorized", ""));
+        }
+        let name = order["identifiers"][0]["value"].as_str().unwrap_or_default();
+        let of_name = self.name_refusals.iter().filter(|(end, _)| name.ends_with(**end)).map(|(_, refusal)| *refusal);
+        self.refusal.into_iter().chain(of_name).find(|(.., prefix)| path.starts_with(prefix))
     }
 
     fn directory(&self) -> Value {

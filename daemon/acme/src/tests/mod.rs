@@ -2,6 +2,7 @@
 
 mod ca;
 mod cluster;
+mod failures;
 
 use std::time::Duration;
 

@@ -10,6 +10,7 @@ use isochrone_tls::{ACME_ALPN, Certificate, CertificateSource, CertificateStore,
 use metrics::gauge;
 use rustls::ServerConfig;
 use rustls::server::ClientHello;
+use rustls_pki_types::UnixTime;
 
 use crate::Proxy;
 
@@ -84,9 +85,11 @@ impl Certificates {
         self.store.find(name)
     }
 
-    /// Waits for a certificate on demand, if the name has none.
+    /// Waits for a certificate on demand, if the name has no valid one.
     pub(super) async fn obtain(&self, name: &str) {
-        if let Some(cluster) = self.store.cluster().filter(|_| self.of(name).is_none()) {
+        if let Some(cluster) = self.store.cluster()
+            && !self.of(name).is_some_and(|certificate| certificate.is_valid_at(UnixTime::now()))
+        {
             cluster.obtain(name).await;
         }
     }
