@@ -30,9 +30,13 @@ const JWT_ISSUER: &[KeySpec] = &[
     )
     .example("/etc/isochrone/login-ca.pem"),
     KeySpec::new("issuer", Kind::Text(Shape::Label), "The exact value of the claim iss.").required().example("https://login.example/"),
-    KeySpec::new("audience", Kind::OneOrMore { item: &LABEL, max: 32 }, "The claim aud must have one of these values.")
-        .required()
-        .example("shop"),
+    KeySpec::new(
+        "audience",
+        Kind::OneOrMore { item: &LABEL, max: 32 },
+        "The claim aud must have one of these values. In a token without aud, client_id must.",
+    )
+    .required()
+    .example("shop"),
     KeySpec::new(
         "require",
         Kind::Map { name: Shape::Label, item: &LABEL, max: 32 },
@@ -103,7 +107,8 @@ static FORWARD: &[KeySpec] = &[
         .example("http://login.internal:4180/oauth2/auth"),
     KeySpec::new("ca", FILE, "The CA bundle that verifies url. The file must exist on every daemon. Defaults to the system's trust store.")
         .example("/etc/isochrone/auth-ca.pem"),
-    KeySpec::new("request_headers", HEADERS, "The client's headers that the service gets.").default("Authorization, Cookie"),
+    KeySpec::new("request_headers", HEADERS, "The client's headers that the service gets.")
+        .default("Authorization, Cookie, Accept, X-Requested-With"),
     KeySpec::new(
         "response_headers",
         Kind::OneOrMore { item: &FREE_FIELD_NAME, max: 32 },

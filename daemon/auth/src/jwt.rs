@@ -53,7 +53,7 @@ pub enum JwtError {
 pub struct JwtRules<'a> {
     /// The value of `iss`.
     pub issuer: &'a str,
-    /// `aud` must have one of these.
+    /// `aud` must have one of these. In a token without it, `client_id` must.
     pub audiences: &'a [String],
     /// Claims, each with the value that it must have or contain.
     pub required: &'a BTreeMap<String, String>,
@@ -68,13 +68,10 @@ pub struct Claims {
 }
 
 impl Claims {
-    /// The claim with that name, or else the nested claim with that dotted path.
+    /// The claim with that name, or else the nested claim with that dotted path. The names in a path may have dots too.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Value> {
-        let mut path = name.split('.');
-        self.values
-            .get(name)
-            .or_else(|| path.next().and_then(|first| path.try_fold(self.values.get(first)?, |value, name| value.get(name))))
+        select(&self.values, name)
     }
 
     /// A claim as text: a string as it is, and anything else as JSON.
@@ -86,11 +83,16 @@ impl Claims {
     fn has(&self, name: &str, expected: &str) -> bool {
         match self.get(name) {
             Some(Value::Array(items)) => items.iter().any(|item| text_of(item) == expected),
-            // RFC 8693 section 4.2.
-            Some(Value::String(scopes)) if name == "scope" => scopes.split(' ').any(|scope| scope == expected),
+            // RFC 8693 section 4.2, and Entra ID's name for it.
+            Some(Value::String(scopes)) if matches!(name, "scope" | "scp") => scopes.split(' ').any(|scope| scope == expected),
             other => other.is_some_and(|value| text_of(value) == expected),
         }
     }
+}
+
+fn select<'a>(object: &'a Map<String, Value>, path: &str) -> Option<&'a Value> {
+    let nested = |(dot, _): (usize, &str)| select(object.get(&path[..dot])?.as_object()?, &path[dot + 1..]);
+    object.get(path).or_else(|| path.match_indices('.').find_map(nested))
 }
 
 fn text_of(value: &Value) -> String {
@@ -128,10 +130,12 @@ impl<'a> UnverifiedJwt<'a> {
         // The cast saturates, and rounds down.
         let time = |name: &str| values.get(name).map(|time| time.as_f64().map(|time| time as u64).ok_or(JwtError::Malformed)).transpose();
         let (expires, not_before) = (time("exp")?.ok_or(JwtError::NoExpiry)?, time("nbf")?.unwrap_or(0));
+        // Amazon Cognito's access tokens have no `aud`.
+        let audience_claim = if values.contains_key("aud") { "aud" } else { "client_id" };
         let claims = Claims { values, expires };
         match () {
             () if claims.values.get("iss").and_then(Value::as_str) != Some(rules.issuer) => Err(JwtError::Issuer),
-            () if !rules.audiences.iter().any(|audience| claims.has("aud", audience)) => Err(JwtError::Audience),
+            () if !rules.audiences.iter().any(|audience| claims.has(audience_claim, audience)) => Err(JwtError::Audience),
             () if now >= expires => Err(JwtError::Expired),
             () if not_before > now.saturating_add(CLOCK_SKEW_SECONDS) => Err(JwtError::NotYetValid),
             () => {
@@ -215,11 +219,37 @@ mod tests {
             (usual(), json!({ "iss": "id/" }), Err(JwtError::Issuer)),
             (usual(), json!({ "aud": "shop two" }), Err(JwtError::Audience)),
             (usual(), json!({ "aud": null }), Err(JwtError::Audience)),
+            (usual(), json!({ "aud": null, "client_id": "shop" }), Ok(())),
+            (usual(), json!({ "aud": null, "client_id": "blog" }), Err(JwtError::Audience)),
+            (usual(), json!({ "aud": "blog", "client_id": "shop" }), Err(JwtError::Audience)),
             (usual(), json!({ "scope": "ab" }), Err(JwtError::Claim)),
             (usual(), json!({ "realm": { "roles": "dev" } }), Err(JwtError::Claim)),
         ] {
             let result = check(&token(header.clone(), changes.clone()), &keys, &[("scope", "b"), ("realm.roles", "ops")]);
             assert_eq!(result.map(drop), expected, "{header} {changes}");
         }
+    }
+
+    #[test]
+    fn claims_are_selected_from_the_tokens_of_common_providers() {
+        let Value::Object(values) = json!({
+            "kubernetes.io": { "namespace": "shop", "serviceaccount": { "name": "web" } },
+            "https://shop.example/claims": { "tenant.id": 7 },
+            "cognito:groups": ["ops"],
+            "scp": "Files.Read User.Read",
+        }) else {
+            panic!("not an object")
+        };
+        let claims = Claims { values, expires: 0 };
+        for (name, value) in [
+            ("kubernetes.io.namespace", "shop"),
+            ("kubernetes.io.serviceaccount.name", "web"),
+            ("https://shop.example/claims.tenant.id", "7"),
+            ("cognito:groups", "ops"),
+            ("scp", "User.Read"),
+        ] {
+            assert!(claims.has(name, value) && !claims.has(name, "other"), "{name}");
+        }
+        assert_eq!(claims.get("kubernetes.io.namespace.more"), None);
     }
 }

@@ -71,6 +71,15 @@ async fn handshake(certificates: &Certificates, stream: TcpStream) -> std::io::R
     Ok((start.into_stream(config).await?, purpose))
 }
 
+/// A handshake's error, with the remedy where its text names none.
+fn explain(error: &std::io::Error) -> String {
+    let text = error.to_string();
+    if !text.contains("UnsupportedCertVersion") {
+        return text;
+    }
+    "the client's certificate is not X.509 version 3; issue it again with an extension, such as extendedKeyUsage=clientAuth".to_owned()
+}
+
 impl FrontServer {
     /// The client's address: the peer's, or the one in its PROXY header. `None` if a required header is missing or invalid.
     async fn client_of(&self, stream: &mut TcpStream, peer: SocketAddr) -> Option<SocketAddr> {
@@ -97,7 +106,7 @@ impl FrontServer {
     ) {
         let handshake = Box::pin(handshake(certificates, stream)).inspect_err(|error| {
             if error.kind() == ErrorKind::InvalidData {
-                log_refused(client_info.client, "tls_handshake", error);
+                log_refused(client_info.client, "tls_handshake", &explain(error));
             }
         });
         let Some((mut stream, purpose)) = greet(handshake, self.limits.handshake, &self.meter).await else { return };

@@ -383,6 +383,9 @@ impl RoutedRequest {
     pub fn fail(&self, status: StatusCode, detail: &str) -> Response<ResponseBody> {
         let mut response = self.origin.fail(status, detail, ErrorFormat::of(Headers::Map(&self.head.headers)));
         self.client_headers.apply(response.headers_mut());
+        for cookie in &self.client_cookies {
+            response.headers_mut().append(SET_COOKIE, cookie.clone());
+        }
         self.client_headers.apply_settings(&self.policy, response.headers_mut(), "");
         // An error is never cacheable, whatever headers the route sets.
         remove_targeted_headers(response.headers_mut());

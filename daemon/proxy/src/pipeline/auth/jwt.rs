@@ -51,7 +51,12 @@ impl Authenticator {
                 .get_with(place, || JwksSource::new(self.client.clone(), &spec.issuer))
         });
         let (claims, keys) = source.verify(token, &spec.issuer, seconds(now)).await.map_err(denial)?;
-        let values = spec.headers.values().chain(&spec.key_claims).map(|claim| claims.text(claim).map(String::into_bytes));
+        let names = || spec.headers.values().chain(&spec.key_claims);
+        let mut values: Vec<_> = names().map(|claim| claims.text(claim).map(String::into_bytes)).collect();
+        // A mistyped name is missing from every token, and must not put all tenants into one cache entry.
+        if names().any(|claim| claims.get(claim).is_none_or(|value| value.is_null())) {
+            values.push(Some(token.to_vec()));
+        }
         Ok(Verdict {
             identity: identity_of(rule, values)?,
             expires: WallMicros(claims.expires.saturating_mul(1_000_000)),

@@ -65,6 +65,35 @@ async fn the_last_keys_stay_in_use_while_the_issuer_is_down_and_no_client_causes
 }
 
 #[tokio::test(start_paused = true)]
+async fn i8_tokens_that_lack_a_claim_of_the_cache_key_share_no_entry() {
+    let site = Site::configured(&JWT.replace(" }", ", key_claims = 'tenant' }"), with_keys(Some(1)));
+    for (claims, fetches) in [
+        (json!({ "tenant": "a", "sub": "1" }), 1),
+        (json!({ "tenant": "a", "sub": "2" }), 1),
+        (json!({ "org": "a" }), 2),
+        (json!({ "org": "b" }), 3),
+        (json!({ "org": "b" }), 3),
+    ] {
+        assert_eq!(get_with(&site, 1, claims.clone()).await.status, 200);
+        assert_eq!(site.origin.count("/"), fetches, "{claims}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_forward_service_can_tell_browsers_from_programs_and_its_cookie_survives_an_origin_failure() {
+    let site = Site::configured("access.forward.url = 'http://auth.internal/auth'", |request: &OriginRequest| {
+        match (request.path(), request.header("accept")) {
+            ("/auth", "text/html") => Reply::status("302 Found").header("Location", "/login").body(""),
+            ("/auth", _) => Reply::status("200 OK").header("Set-Cookie", "session=renewed").body(""),
+            _ => Reply::status("invalid"),
+        }
+    });
+    assert_eq!(site.fetch("GET", "/", "accept: text/html").await.status, 302);
+    let failed = site.fetch("GET", "/", "cookie: session=1").await;
+    assert!(failed.status == 502 && failed.header("set-cookie") == "session=renewed", "{failed:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_forward_verdict_lasts_for_its_ttl_and_a_failing_service_admits_no_client() {
     let service = |status: &'static str| {
         move |request: &OriginRequest| match request.path() {
