@@ -104,7 +104,7 @@ static BASIC: &[KeySpec] = &[
 static FORWARD: &[KeySpec] = &[
     KeySpec::new("url", URL, "The service that decides. A 2xx response admits the request. The client gets any 3xx or 4xx response.")
         .required()
-        .example("http://login.internal:4180/oauth2/auth"),
+        .example("http://login.internal:4180/"),
     KeySpec::new("ca", FILE, "The CA bundle that verifies url. The file must exist on every daemon. Defaults to the system's trust store.")
         .example("/etc/isochrone/auth-ca.pem"),
     KeySpec::new("request_headers", HEADERS, "The client's headers that the service gets.")
@@ -141,7 +141,7 @@ static ACCESS: &[KeySpec] = &[
     KeySpec::new("basic", Kind::Table { fields: BASIC, short: None }, "Requires a user name and password (HTTP Basic authentication).")
         .example("{ users = { alice = \"$2y$05$Xd4Ss6DOfWXnsLVFvDxLFeu3jGBcLXU0vDfvWBg9Y4DWeNc7CrSQq\" } }"),
     KeySpec::new("forward", Kind::Table { fields: FORWARD, short: Some("url") }, "Lets another service decide, like nginx's auth_request.")
-        .example("\"http://login.internal:4180/oauth2/auth\""),
+        .example("\"http://login.internal:4180/\""),
     KeySpec::new(
         "pass_credentials",
         Kind::Bool,
@@ -183,7 +183,7 @@ pub(crate) const ACCESS_OF_ROUTE: &[KeySpec] = &[
         Kind::Table { fields: ACCESS, short: Some("mode") },
         "The credentials that a request needs, also for a cache hit. Set one of jwt, signed_url, basic and forward.",
     )
-    .example("{ forward = \"http://login.internal:4180/oauth2/auth\" }"),
+    .example("{ forward = \"http://login.internal:4180/\" }"),
     KeySpec::new(
         "cors",
         Kind::Table { fields: CORS, short: None },
