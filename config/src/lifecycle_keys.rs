@@ -32,7 +32,7 @@ const KEYS: &[KeySpec] = &[
         "lifecycle.leave_on_stop",
         Kind::Bool,
         "Whether SIGTERM hands over all data and removes this daemon from the cluster permanently, like `isochrone leave`. Use it only on \
-         disposable machines, because a restart or reboot also sends SIGTERM. SIGINT always just stops the daemon.",
+         disposable machines, because a reboot also sends SIGTERM. SIGINT always just stops the daemon.",
     )
     .default("false"),
     KeySpec::new(

@@ -12,6 +12,9 @@ use crate::settings::NodeSettings;
 use crate::show::Effective;
 use crate::strict::{ParsedSource, SecretFiles, SourceValues, read_file, read_text};
 
+/// `init` and `join` may write these tables. A script that appends its own overrides them, although TOML forbids a table to appear twice.
+const GENERATED_TABLES: [&str; 4] = ["[proxy]", "[certificates]", "[redis]", "[survey]"];
+
 /// Valid settings, and where each came from.
 #[derive(Debug, Clone)]
 pub struct Loaded {
@@ -96,7 +99,9 @@ fn load_layers(
     flags: &[(String, String)],
 ) -> Result<Loaded, Problems> {
     let mut sources = defaults;
-    sources.extend(file.map(|(path, text)| read_file(&NODE, text, path, SecretFiles::Follow)));
+    if let Some((path, text)) = file {
+        sources.extend(split_repeated_tables(text).map(|layer| read_file(&NODE, &layer, path, SecretFiles::Follow)));
+    }
     sources.extend(read_env(&NODE, env));
     sources.extend(read_flags(&NODE, flags));
     let mut merged = merge(&NODE, sources);
@@ -106,6 +111,25 @@ fn load_layers(
     Problems::none_of(merged.problems)?;
     let settings = settings.ok_or_else(|| Problems::one(deserialization_failed()))?;
     Ok(Loaded { settings, provenance: Provenance(merged.values) })
+}
+
+/// Returns the text without the second appearance of each of the [`GENERATED_TABLES`], and those tables alone. Lines keep their numbers.
+fn split_repeated_tables(text: &str) -> [String; 2] {
+    let mut layers = [String::new(), String::new()];
+    let mut seen = Vec::new();
+    let mut is_repeated = false;
+    for line in text.split_inclusive('\n') {
+        let code = line.split('#').next().unwrap_or_default().trim();
+        if code.starts_with('[') {
+            is_repeated = seen.contains(&code);
+            if !is_repeated && GENERATED_TABLES.contains(&code) {
+                seen.push(code);
+            }
+        }
+        layers[usize::from(is_repeated)].push_str(line);
+        layers[usize::from(!is_repeated)].push('\n');
+    }
+    layers
 }
 
 /// The fallback error for failed deserialization. [`MergedLayers::deserialize`] records the real cause, so this is never the only problem.

@@ -14,7 +14,7 @@ use std::time::Duration;
 use isochrone_ident::{ClusterName, WallMicros};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    PKCS_ECDSA_P256_SHA256, PKCS_ED25519, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm,
+    PKCS_ECDSA_P256_SHA256, PKCS_ED25519, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm, SubjectPublicKeyInfo,
 };
 
 use crate::PeerIdentity;
@@ -165,7 +165,42 @@ pub(crate) fn certify_node(
     validity: Duration,
 ) -> Result<String, IssueError> {
     let usages = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    certify(ca, &LeafSubject { subject: identity.node.to_string(), uri: identity.uri(), names, usages: &usages }, key, now, validity)
+    certify(ca, &LeafSubject { subject: identity.node.to_string(), uri: Some(identity.uri()), names, usages: &usages }, key, now, validity)
+}
+
+/// Generates the key of an HTTPS server. Returns it as PEM, and its public key as a DER `SubjectPublicKeyInfo`.
+///
+/// # Errors
+/// [`IssueError::Signing`] if the system's random number generator fails.
+pub fn new_server_key() -> Result<(String, Vec<u8>), IssueError> {
+    let key = new_key(&PKCS_ECDSA_P256_SHA256)?;
+    Ok((key.serialize_pem(), key.subject_public_key_info()))
+}
+
+/// Issues a certificate for an HTTPS server with this public key. Daemons do not accept it as a peer certificate.
+///
+/// # Errors
+/// [`IssueError`].
+pub fn issue_server(
+    ca: &CertificatePem,
+    names: &[String],
+    public_key: &[u8],
+    now: WallMicros,
+    validity: Duration,
+) -> Result<String, IssueError> {
+    let key = SubjectPublicKeyInfo::from_der(public_key).map_err(|error| IssueError::Signing(error.to_string()))?;
+    certify_server(ca, names, &key, now, validity)
+}
+
+pub(crate) fn certify_server(
+    ca: &CertificatePem,
+    names: &[String],
+    key: &impl PublicKeyData,
+    now: WallMicros,
+    validity: Duration,
+) -> Result<String, IssueError> {
+    let usages = [ExtendedKeyUsagePurpose::ServerAuth];
+    certify(ca, &LeafSubject { subject: "isochrone server".to_owned(), uri: None, names, usages: &usages }, key, now, validity)
 }
 
 /// Issues a client certificate with the SAN URI `spiffe://<cluster>/client/<name>`. Daemons do not accept it as a peer certificate.
@@ -186,14 +221,15 @@ pub fn issue_client(
     let uri = format!("spiffe://{cluster}/client/{name}");
     let usages = [ExtendedKeyUsagePurpose::ClientAuth];
     let key = new_key(&PKCS_ECDSA_P256_SHA256)?;
-    let certificate = certify(ca, &LeafSubject { subject: name.to_owned(), uri, names: &[], usages: &usages }, &key, now, validity)?;
+    let certificate =
+        certify(ca, &LeafSubject { subject: name.to_owned(), uri: Some(uri), names: &[], usages: &usages }, &key, now, validity)?;
     Ok(CertificatePem { certificate, key: key.serialize_pem() })
 }
 
 /// What distinguishes one leaf certificate from another.
 struct LeafSubject<'a> {
     subject: String,
-    uri: String,
+    uri: Option<String>,
     names: &'a [String],
     usages: &'a [ExtendedKeyUsagePurpose],
 }
@@ -212,7 +248,9 @@ fn certify(
 ) -> Result<String, IssueError> {
     let issuer = signer(ca)?;
     let mut params = params(&leaf.subject, key, now, validity);
-    params.subject_alt_names.push(SanType::URI(leaf.uri.as_str().try_into().map_err(|_| IssueError::Name(leaf.uri.clone()))?));
+    if let Some(uri) = &leaf.uri {
+        params.subject_alt_names.push(SanType::URI(uri.as_str().try_into().map_err(|_| IssueError::Name(uri.clone()))?));
+    }
     for name in leaf.names {
         params.subject_alt_names.push(san_of(name)?);
     }

@@ -12,7 +12,10 @@ use std::time::Duration;
 
 use isochrone_ident::WallMicros;
 use isochrone_pem::PemFault;
-use rcgen::{BasicConstraints, CidrSubnet, GeneralSubtree, IsCa, KeyUsagePurpose, NameConstraints, PKCS_ED25519, SubjectPublicKeyInfo};
+use rcgen::{
+    BasicConstraints, CertificateParams, CidrSubnet, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, KeyPair, KeyUsagePurpose,
+    NameConstraints, PKCS_ECDSA_P256_SHA256, PKCS_ED25519, SubjectPublicKeyInfo,
+};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -54,6 +57,9 @@ pub struct SealedIssuer {
     pub lifetime_seconds: u64,
     nonce: [u8; NONCE_LEN],
     sealed_key: Vec<u8>,
+    /// A second intermediate CA, for the HTTPS certificates of machines that join (M15).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    https: Option<Box<Self>>,
 }
 
 /// Why an issuer did not sign a certificate.
@@ -79,20 +85,42 @@ impl SealedIssuer {
     /// # Errors
     /// [`SignError`].
     pub fn create(ca: &CertificatePem, seal: &SealKey, now: WallMicros, lifetime: Duration) -> Result<Self, SignError> {
-        let signer = certs::signer(ca)?;
         let key = certs::new_key(&PKCS_ED25519)?;
-        let mut params = certs::params("issuer of daemons", &key, now, remaining_lifetime(&ca.certificate, now, lifetime)?);
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        params.use_authority_key_identifier_extension = true;
+        let mut params = issuer_params("issuer of daemons", ca, &key, now, lifetime)?;
         let every_address = [CidrSubnet::V4([0; 4], [0; 4]), CidrSubnet::V6([0; 16], [0; 16])];
         params.name_constraints = Some(NameConstraints {
             permitted_subtrees: vec![GeneralSubtree::DnsName("invalid".to_owned())],
             excluded_subtrees: every_address.map(GeneralSubtree::IpAddress).into(),
         });
-        let certificate = params.signed_by(&key, &signer).map_err(|error| IssueError::Signing(error.to_string()))?.pem();
+        Self::seal(ca, &params, &key, seal, lifetime)
+    }
+
+    /// Adds an issuer for HTTPS certificates. Those are valid for servers only, and name no daemon.
+    ///
+    /// # Errors
+    /// [`SignError`].
+    pub fn with_https(self, ca: &CertificatePem, seal: &SealKey, now: WallMicros) -> Result<Self, SignError> {
+        let key = certs::new_key(&PKCS_ECDSA_P256_SHA256)?;
+        let mut params = issuer_params("issuer of servers", ca, &key, now, Duration::ZERO)?;
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        Ok(Self { https: Some(Box::new(Self::seal(ca, &params, &key, seal, Duration::ZERO)?)), ..self })
+    }
+
+    /// Returns a PEM chain for an HTTPS server with these names, which expires with the CA. `None` without [`Self::with_https`].
+    ///
+    /// # Errors
+    /// [`SignError`].
+    pub fn sign_https(&self, seal: &SealKey, names: &[String], public_key: &[u8], now: WallMicros) -> Result<Option<String>, SignError> {
+        let Some(issuer) = &self.https else { return Ok(None) };
+        let key = SubjectPublicKeyInfo::from_der(public_key).map_err(|_| SignError::PublicKey)?;
+        let lifetime = remaining_lifetime(&issuer.certificate, now, Duration::ZERO)?;
+        Ok(Some(certs::certify_server(&issuer.open(seal)?, names, &key, now, lifetime)? + &issuer.certificate))
+    }
+
+    fn seal(ca: &CertificatePem, params: &CertificateParams, key: &KeyPair, seal: &SealKey, lifetime: Duration) -> Result<Self, SignError> {
+        let certificate = params.signed_by(key, &certs::signer(ca)?).map_err(|error| IssueError::Signing(error.to_string()))?.pem();
         let sealed_key = key.serialize_pem().into_bytes();
-        let mut issuer = Self { certificate, lifetime_seconds: lifetime.as_secs(), nonce: [0; NONCE_LEN], sealed_key };
+        let mut issuer = Self { certificate, lifetime_seconds: lifetime.as_secs(), nonce: [0; NONCE_LEN], sealed_key, https: None };
         let unsealed = |_| IssueError::Signing("the issuer's key could not be sealed".to_owned());
         SystemRandom::new().fill(&mut issuer.nonce).map_err(unsealed)?;
         let nonce = Nonce::assume_unique_for_key(issuer.nonce);
@@ -144,6 +172,23 @@ impl SealedIssuer {
     fn associated_data(&self) -> Aad<String> {
         Aad::from(format!("{}\n{}", self.lifetime_seconds, self.certificate))
     }
+}
+
+/// An intermediate CA that expires with `ca`, which must last for at least `needed`.
+fn issuer_params(
+    name: &str,
+    ca: &CertificatePem,
+    key: &KeyPair,
+    now: WallMicros,
+    needed: Duration,
+) -> Result<CertificateParams, SignError> {
+    // An unreadable CA is reported as that, and not as one that expires.
+    certs::signer(ca)?;
+    let mut params = certs::params(name, key, now, remaining_lifetime(&ca.certificate, now, needed)?);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    params.use_authority_key_identifier_extension = true;
+    Ok(params)
 }
 
 /// The remaining lifetime of a CA certificate. Fails if it is less than `needed`.

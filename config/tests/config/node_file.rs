@@ -159,6 +159,16 @@ fn c3_syntax_errors_have_their_lines_and_do_not_hide_other_mistakes() {
 }
 
 #[test]
+fn an_appended_table_overrides_one_that_join_has_written() {
+    let written = "[redis]\nlisten = '127.0.0.1:6379'\nthreads = 3\n[http]\nthreads = 1\n";
+    let settings = with_region(&format!("{written}[redis] # ours\r\nlisten = '127.0.0.1:6380'\n[log]\nfilter = 'warn'")).unwrap().settings;
+    assert_eq!(settings.redis.listen, Some("127.0.0.1:6380".parse().unwrap()));
+    assert_eq!(settings.redis.threads, with_region(written).unwrap().settings.redis.threads);
+    let text = error_text(&format!("{written}[redis]\nlistn = 1\n"));
+    assert!(text.starts_with("node.toml:8: redis.listn"), "{text}");
+}
+
+#[test]
 fn sections_and_values_are_not_interchangeable() {
     assert!(error_text("http = 3\n").starts_with("node.toml:2: http = 3: must be a section: write [http]"));
     assert!(error_text("[[http]]\nthreads = 1\n").contains("must be a section"));

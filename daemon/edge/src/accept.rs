@@ -4,7 +4,7 @@ use std::future::Future;
 use std::io;
 use std::net::{SocketAddr, TcpStream as StdStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -158,7 +158,7 @@ struct ListenerShared<S> {
     /// The handover queues of all threads.
     threads: Vec<mpsc::Sender<TransferredConnection>>,
     /// Whether the sockets stay open after this listener closes them. Their queued connections are then left for the next process.
-    sockets_stay_open: bool,
+    sockets_stay_open: Arc<AtomicBool>,
     /// The open file limit below which it keeps a reserve. `None` if it may use all descriptors.
     descriptors_max: Option<u64>,
 }
@@ -185,7 +185,7 @@ fn prepare<S: ConnectionServer>(sockets: &Sockets, server: S, descriptors_max: O
         open: Arc::clone(&open),
         loads: ThreadLoads::new(threads.len()),
         threads,
-        sockets_stay_open: sockets.are_inherited(),
+        sockets_stay_open: sockets.stay_open(),
         descriptors_max,
     });
     let acceptor =
@@ -224,12 +224,11 @@ impl<S: ConnectionServer> TcpAcceptor<S> {
                 accepted = listener.accept() => self.on_accept(accepted, &mut connections, &mut rejections).await,
             }
         }
-        if !self.shared.sockets_stay_open {
+        let stay_open = self.shared.sockets_stay_open.load(Ordering::Acquire);
+        if !stay_open {
             block_new_connections(&listener);
         }
-        while !self.shared.sockets_stay_open
-            && let Ok(Ok(accepted)) = timeout(DRAIN_ACCEPT_TIMEOUT, listener.accept()).await
-        {
+        while !stay_open && let Ok(Ok(accepted)) = timeout(DRAIN_ACCEPT_TIMEOUT, listener.accept()).await {
             self.on_accept(Ok(accepted), &mut connections, &mut rejections).await;
         }
         drop(listener);

@@ -120,6 +120,7 @@ enum AdminTarget {
     Lifecycle,
     JoinToken,
     Enroll,
+    PrepareJoin,
     Emulation,
     Replication,
     Strong,
@@ -169,6 +170,7 @@ static ROUTES: &[AdminRoute] = &[
     AdminRoute(AdminTarget::Lifecycle, "admin_renewal", "/v1/admin/renewal", false, lifecycle::METHODS),
     AdminRoute(AdminTarget::JoinToken, "admin_join_token", "/v1/admin/join-token", false, &[Method::PUT, Method::DELETE]),
     AdminRoute(AdminTarget::Enroll, "join", "/v1/join", false, POST),
+    AdminRoute(AdminTarget::PrepareJoin, "join", "/v1/join/prepare", false, POST),
     AdminRoute(AdminTarget::Replication, "admin_replication", "/v1/admin/replication", false, GET),
     AdminRoute(AdminTarget::Upgrade, "admin_upgrade", "/v1/admin/upgrade", false, GET),
     AdminRoute(AdminTarget::Upgrade, "admin_upgrade", "/v1/admin/upgrade/finish", false, POST),
@@ -203,9 +205,12 @@ fn resolve(path: &str) -> Option<(usize, &'static AdminRoute, &str)> {
 }
 
 impl AdminTarget {
-    /// Whether no right is needed. `Enroll` checks the join token in its body instead.
+    /// Whether no right is needed. `Enroll` and `PrepareJoin` check the join token in their body instead.
     const fn is_open(self) -> bool {
-        matches!(self, Self::Page | Self::Metrics | Self::Live | Self::Ready | Self::Health | Self::Problem | Self::Enroll)
+        matches!(
+            self,
+            Self::Page | Self::Metrics | Self::Live | Self::Ready | Self::Health | Self::Problem | Self::Enroll | Self::PrepareJoin
+        )
     }
 
     const fn query(self) -> &'static [&'static str] {
@@ -412,6 +417,7 @@ impl Admin {
             AdminTarget::Repair => self.repair(parts, body, identity).await,
             AdminTarget::Tail => self.tail(parts, body, identity).await,
             AdminTarget::JoinToken => self.join_token(parts, body).await,
+            AdminTarget::PrepareJoin => self.prepare_join(parts, body).await,
             AdminTarget::Enroll => self.enroll(parts, body, audit).await,
             AdminTarget::Why => {
                 let sites = self.sites()?;

@@ -42,6 +42,11 @@ pub trait PeerChannel: Send + 'static {
 
     /// Ends the stream cleanly: frames that were sent arrive even if the channel is dropped now.
     fn finish(&mut self);
+
+    /// Returns a half that only sends and one that only receives, for use at the same time. The default returns `None`.
+    fn split(self: Box<Self>) -> Option<[Box<dyn PeerChannel>; 2]> {
+        None
+    }
 }
 
 /// What a node provides to its cache: the other daemons, and the local store.

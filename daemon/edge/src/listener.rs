@@ -93,7 +93,14 @@ impl ClientListener {
     /// # Errors
     /// [`ListenError`] if the address cannot be bound. Nothing is left open.
     pub fn start(options: &ListenerOptions, api: Api) -> Result<Self, ListenError> {
-        let sockets = Sockets::bind(options.address, options.threads)?;
+        Self::start_on(Sockets::bind(options.address, options.threads)?, options, api)
+    }
+
+    /// Starts to listen on sockets that are bound already.
+    ///
+    /// # Errors
+    /// [`ListenError`] if they cannot be used.
+    pub fn start_on(sockets: Sockets, options: &ListenerOptions, api: Api) -> Result<Self, ListenError> {
         let server = HttpServer::new("client", options, api);
         let alt_svc = Arc::clone(&server.shared.alt_svc);
         Ok(Self { listener: Listener::start("edge", sockets, server)?, alt_svc })
@@ -127,7 +134,14 @@ impl AdminListener {
     /// # Errors
     /// [`ListenError`] if the address cannot be bound. Nothing is left open.
     pub fn start(options: &ListenerOptions, admin: crate::admin::Admin) -> Result<Self, ListenError> {
-        let sockets = Sockets::bind_alone(options.address)?;
+        Self::start_on(Sockets::bind_alone(options.address)?, options, admin)
+    }
+
+    /// Starts to listen on sockets that are bound already. Must be called inside a tokio runtime.
+    ///
+    /// # Errors
+    /// [`ListenError`] if they cannot be used.
+    pub fn start_on(sockets: Sockets, options: &ListenerOptions, admin: crate::admin::Admin) -> Result<Self, ListenError> {
         Listener::start_here(sockets, HttpServer::new("admin", options, admin)).map(Self)
     }
 

@@ -3,6 +3,8 @@
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use socket2::{Domain, Protocol, SockFilter, SockRef, Socket, TcpKeepalive, Type};
@@ -50,7 +52,8 @@ pub struct Sockets {
     address: SocketAddr,
     /// Never empty.
     sockets: Vec<TcpListener>,
-    are_inherited: bool,
+    /// Whether another process holds the sockets too, so that they stay open when this one closes them.
+    stay_open: Arc<AtomicBool>,
 }
 
 impl Sockets {
@@ -71,7 +74,7 @@ impl Sockets {
         for _ in 1..threads_of(threads) {
             sockets.push(listen(bound, true)?);
         }
-        Ok(Self { address: bound, sockets, are_inherited: false })
+        Ok(Self { address: bound, sockets, stay_open: Arc::default() })
     }
 
     /// Binds an address exclusively, for a single thread.
@@ -81,7 +84,7 @@ impl Sockets {
     pub fn bind_alone(address: SocketAddr) -> Result<Self, ListenError> {
         let socket = listen(address, false)?;
         let address = socket.local_addr().map_err(|reason| ListenError::Bind { address, reason })?;
-        Ok(Self { address, sockets: vec![socket], are_inherited: false })
+        Ok(Self { address, sockets: vec![socket], stay_open: Arc::default() })
     }
 
     /// Uses listening sockets that the service manager or the previous process also holds. The port then never closes, and connections
@@ -103,7 +106,15 @@ impl Sockets {
         };
         let count = threads_of(threads).max(inherited.len());
         let sockets = inherited.iter().cycle().take(count).map(ready).collect::<io::Result<_>>();
-        Ok(Self { address, sockets: sockets.map_err(|reason| ListenError::Bind { address, reason })?, are_inherited: true })
+        let sockets = sockets.map_err(|reason| ListenError::Bind { address, reason })?;
+        Ok(Self { address, sockets, stay_open: Arc::new(AtomicBool::new(true)) })
+    }
+
+    /// Lets a flag decide whether a draining listener leaves its queued connections to another process, or serves them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn staying_open_if(self, stay_open: Arc<AtomicBool>) -> Self {
+        Self { stay_open, ..self }
     }
 
     /// The address, with the port that was chosen.
@@ -116,8 +127,8 @@ impl Sockets {
         self.sockets.len()
     }
 
-    pub(crate) const fn are_inherited(&self) -> bool {
-        self.are_inherited
+    pub(crate) fn stay_open(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.stay_open)
     }
 
     /// Returns the individual sockets.

@@ -82,6 +82,11 @@ pub trait ClusterSurvey: Send + Sync + 'static {
 
     /// Makes every daemon measure its disk, its limits and its connectivity to the others.
     fn examine(&self) -> BoxFuture<'_, Value>;
+
+    /// Serves `POST /v1/join/prepare`, whose body has the join token's secret. The default refuses.
+    fn prepare_join<'a>(&'a self, _body: &'a [u8]) -> BoxFuture<'a, Result<Value, crate::EnrollError>> {
+        Box::pin(std::future::ready(Err(crate::OperatorRefusal::NotBuilt("joining with a token".to_owned()).into())))
+    }
 }
 
 /// The routes that both listeners serve from a survey, once one is set.
@@ -89,7 +94,7 @@ pub trait ClusterSurvey: Send + Sync + 'static {
 pub(crate) struct SurveyRoutes(pub(crate) OnceLock<Arc<dyn ClusterSurvey>>);
 
 impl SurveyRoutes {
-    fn survey(&self) -> Result<&Arc<dyn ClusterSurvey>, ApiProblem> {
+    pub(crate) fn survey(&self) -> Result<&Arc<dyn ClusterSurvey>, ApiProblem> {
         self.0.get().ok_or_else(|| Kind::NotReady.because("this daemon is still starting"))
     }
 

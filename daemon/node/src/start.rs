@@ -47,6 +47,9 @@ use crate::membership::start_over::StartsOver;
 use crate::upgrade::FormatGate;
 use crate::upkeep;
 
+/// Long enough for the mesh to send its farewell and close its connections.
+const LEAVE_NOTICE: std::time::Duration = std::time::Duration::from_millis(30);
+
 /// Everything that is needed to start a node.
 pub struct NodeParts {
     /// The node's identity, which must match its certificate.
@@ -211,6 +214,31 @@ impl Node {
         self.components.writes.actors.close(&self.components.store).await;
         self.components.strong_path.strong.close().await;
         self.components.store.clone().close().await;
+    }
+
+    /// The first step of a restart: other daemons become the homes of this one's Redis keys, while it still serves.
+    #[doc(hidden)]
+    pub async fn prepare_release(&self) {
+        self.components.redis.hand_over().await;
+    }
+
+    /// Stops the node after [`Self::prepare_release`], in a process that keeps running. It serves nothing afterwards (M13). Unlike
+    /// [`Self::stop`], it does not wait for its peers.
+    #[doc(hidden)]
+    pub async fn release(&self) {
+        let NodeComponents { local, writes, strong_path, store, .. } = &*self.components;
+        local.set_out_of_cluster();
+        local.stop.send_replace(true);
+        local.council.shutdown().await;
+        let _ = tokio::time::timeout(LEAVE_NOTICE, local.mesh.leave()).await;
+        writes.actors.close(store).await;
+        tokio::join!(biased; strong_path.strong.close(), store.clone().close());
+    }
+
+    /// Runs a task until the node stops.
+    #[doc(hidden)]
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.components.local.spawn(task);
     }
 
     /// Waits until this node has joined and the cluster file's origins are active.

@@ -45,6 +45,12 @@ pub use pipeline::{BodyEnd, CacheResult, NoObserver, Observer, Outcome, Proxy, P
 pub use pipeline::{PurgeListener, TailError, explain_not_stored};
 pub use service_client::ServiceClient;
 
+/// Plumbing for the daemon. Unsupported.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::pipeline::{CacheHandover, DaemonHealth, report_daemon_health, take_over_cache};
+}
+
 /// Describes this crate's metrics to the installed recorder.
 pub fn describe() {
     metrics::describe_gauge!("isochrone_proxy_tls_not_after_seconds", "When a site's certificate expires, in seconds since 1970");

@@ -43,6 +43,7 @@ impl ServiceClient {
             transfer: TransferSpec { ca, connect_timeout: Duration::from_secs(10), tries: 1, max_fails: 0, ..TransferSpec::default() },
             health: None,
             host: None,
+            may_detour: false,
         };
         let exchange = async {
             let sending = Sending { client: Ipv4Addr::LOCALHOST.into(), interim: Arc::new(NoInterim) };

@@ -26,8 +26,16 @@ impl RedisListener {
     /// # Errors
     /// [`ListenError`]. Nothing is left open.
     pub fn start(address: SocketAddr, threads: usize, tls: Option<Arc<Tls>>, service: Arc<RedisService>) -> Result<Self, ListenError> {
+        Self::start_on(Sockets::bind(address, threads)?, tls, service)
+    }
+
+    /// Starts a thread for each of these sockets.
+    ///
+    /// # Errors
+    /// [`ListenError`]. Nothing is left open.
+    pub fn start_on(sockets: Sockets, tls: Option<Arc<Tls>>, service: Arc<RedisService>) -> Result<Self, ListenError> {
         let server = RespServer { service, tls, meter: ConnectionMeter::of("redis") };
-        Listener::start("redis", Sockets::bind(address, threads)?, server).map(Self)
+        Listener::start("redis", sockets, server).map(Self)
     }
 
     /// The address, with the port that was chosen.

@@ -86,7 +86,7 @@ fn shortened(text: &str) -> String {
 }
 
 impl ClusterAudit {
-    /// Reads the outbox, and starts the tasks. They run until the runtime shuts down.
+    /// Reads the outbox, and starts the tasks.
     pub(crate) fn start(node: Node, data_dir: &Path, wall: WallClock) -> Arc<Self> {
         let (queue, queued) = mpsc::channel(QUEUE_MAX);
         let (outbox, throttle) = (Arc::new(Mutex::new(Outbox::open(data_dir))), Mutex::new(Throttle::new(Instant::now())));
@@ -94,8 +94,8 @@ impl ClusterAudit {
             Arc::new(Self { node, wall, queue, throttle, outbox, sending: tokio::sync::Mutex::default(), has_events: Notify::new() });
         count_dropped(0);
         tokio::spawn(Arc::clone(&audit).save_queued(queued));
-        tokio::spawn(Arc::clone(&audit).send_saved());
-        tokio::spawn(Arc::clone(&audit).summarize_periodically());
+        audit.node.spawn(Arc::clone(&audit).send_saved());
+        audit.node.spawn(Arc::clone(&audit).summarize_periodically());
         audit
     }
 
@@ -162,7 +162,8 @@ impl ClusterAudit {
         Ok(count > 0)
     }
 
-    async fn summarize(&self) {
+    /// Writes the events that were throttled to the outbox.
+    pub(crate) async fn summarize(&self) {
         let summaries = lock(&self.throttle).take_summaries();
         futures_util::future::join_all(summaries.iter().map(|record| self.enqueue(record))).await;
     }

@@ -86,7 +86,7 @@ pub(crate) fn seconds(wall: &WallClock) -> i64 {
 }
 
 impl ManagedCertificates {
-    /// Installs the certificates on disk, and starts the tasks. They run until the runtime shuts down.
+    /// Installs the certificates on disk, and starts the tasks. They run until the node stops.
     pub(crate) async fn start(
         node: &Node,
         settings: &NodeSettings,
@@ -113,11 +113,11 @@ impl ManagedCertificates {
             Box::pin(async move { acme.obtain(&name).await })
         }));
         serve_peers(node, acme.clone(), tls.clone(), wall.clone());
-        tokio::spawn(follow_plans(node.clone(), acme.clone(), plans));
-        tokio::spawn(Arc::clone(&acme).run());
-        tokio::spawn(disk.follow_peer_key());
+        node.spawn(follow_plans(node.clone(), acme.clone(), plans));
+        node.spawn(Arc::clone(&acme).run());
+        node.spawn(disk.follow_peer_key());
         if settings.has_proxy_tls() || settings.http.tls.is_some() || settings.admin.tls.is_some() {
-            tokio::spawn(exchange_ticket_keys(cluster, tls, wall));
+            node.spawn(exchange_ticket_keys(cluster, tls, wall));
         }
         Ok(Arc::new(Self { acme }))
     }

@@ -269,6 +269,16 @@ pub(crate) struct ServeArgs {
     /// Override a setting from the file or environment, such as `--set log.filter=debug`.
     #[arg(long = "set", value_name = "KEY=VALUE", value_parser = setting)]
     pub(crate) settings: Vec<(String, String)>,
+    /// Replace the daemon that runs in the same data directory without closing its ports. That daemon must have this flag too.
+    #[arg(long)]
+    pub(crate) take_over: bool,
+    /// Run the daemon as a child with --take-over. On SIGINT, exit and leave it running for the next start to replace. The systemd unit
+    /// restarts this way.
+    #[arg(long)]
+    pub(crate) supervise: bool,
+    /// How long a daemon that was replaced may take to finish its downloads, event streams and WebSockets.
+    #[arg(long, default_value = "1h", value_parser = units::duration)]
+    pub(crate) linger: Duration,
     /// Shut down as on SIGTERM when stdin closes. `dev` uses this so that no daemon outlives it.
     #[arg(long, hide = true)]
     pub(crate) exit_with_stdin: bool,

@@ -20,6 +20,7 @@ mod backup;
 mod bearer;
 mod certs;
 mod client;
+mod client_env;
 mod cluster;
 mod config;
 mod content_type;
@@ -45,6 +46,7 @@ mod serve;
 mod setup;
 mod sites;
 mod strong;
+mod supervisor;
 mod text_file;
 mod transfer;
 mod trial;
@@ -65,7 +67,7 @@ use failure::CommandFailure;
 
 /// Runs the command that the process was started with.
 pub fn main() -> ExitCode {
-    let mut command = help::command();
+    let mut command = client_env::apply(help::command());
     let cli = CommandLine::from_arg_matches(&command.get_matches_mut()).unwrap_or_else(|error| error.format(&mut command).exit());
     let format = cli.output;
     match run(cli.command, format) {
@@ -87,6 +89,7 @@ fn run(command: CliCommand, format: OutputFormat) -> Result<ExitCode, CommandFai
             lock::watchdog_main();
             Ok(())
         }
+        CliCommand::Serve(args) if args.supervise && !supervisor::is_child() => return supervisor::run(),
         CliCommand::Serve(args) => serve::serve(args),
         CliCommand::Init(args) => wait(setup::init(&args, format)),
         CliCommand::Join(args) => wait(setup::join(&args, format)),

@@ -96,7 +96,10 @@ pub(super) fn delegation(ca_dir: &Path, valid_for: Duration) -> Result<ApiReques
     if valid_for < LIFETIME_MIN {
         return Err(CommandFailure::new(ExitReason::Usage, "--valid-for is too short", "the minimum is 2d"));
     }
-    let issuer = SealedIssuer::create(&read_ca(ca_dir)?, &seal_key(&ca_dir.join("seal.key"))?, wall_now(), valid_for)
+    let ca = read_ca(ca_dir)?;
+    let seal = seal_key(&ca_dir.join("seal.key"))?;
+    let issuer = SealedIssuer::create(&ca, &seal, wall_now(), valid_for)
+        .and_then(|issuer| issuer.with_https(&ca, &seal, wall_now()))
         .map_err(|error| CommandFailure::failed("cannot create the intermediate CA", error.to_string()))?;
     Ok(ApiRequest::new(Method::POST, PATH)
         .header("content-type", "application/json")?

@@ -14,7 +14,9 @@ use super::args::ServeArgs;
 use super::config::{ensure_exists, environment, invalid};
 use super::failure::{CommandFailure, ExitReason};
 use super::output::tell;
+use super::supervisor;
 use crate::node::StartsOver;
+use crate::process::RunOptions;
 use crate::process::memory_limit::memory_limit_bytes;
 
 /// How long the daemon may drain after its stdin closes, before it exits regardless.
@@ -40,8 +42,11 @@ pub(crate) fn serve(args: ServeArgs) -> Result<(), CommandFailure> {
     restrict_store_permissions(&loaded.settings.node.data_dir);
     if args.exit_with_stdin {
         std::thread::spawn(exit_when_stdin_closes);
+    } else if args.supervise {
+        std::thread::spawn(supervisor::follow);
     }
-    crate::process::run(loaded, Box::new(load)).map_err(|error| match error.downcast_ref::<StartsOver>() {
+    let options = RunOptions { startup: None, linger: (args.take_over || args.supervise).then_some(args.linger) };
+    crate::process::run_with(loaded, Box::new(load), options).map_err(|error| match error.downcast_ref::<StartsOver>() {
         Some(starts_over) => CommandFailure::new(
             ExitReason::StartsOver,
             "the daemon must be restarted to start over with an empty store",

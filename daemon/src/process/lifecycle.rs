@@ -55,8 +55,7 @@ async fn leave(node: &Node) -> anyhow::Result<()> {
             other => other?,
         };
         let text = format!("this daemon {progress}");
-        let _ =
-            sd_notify::notify(&[NotifyState::Status(&text), NotifyState::ExtendTimeoutUsec(EXTEND_TIMEOUT_MICROS), NotifyState::Watchdog]);
+        super::systemd::notify(&[NotifyState::Status(&text), NotifyState::ExtendTimeoutUsec(EXTEND_TIMEOUT_MICROS), NotifyState::Watchdog]);
         if reported.replace(progress) != Some(progress) {
             tracing::info!("{text}");
         }

@@ -1,51 +1,60 @@
 //! The daemon process: its runtimes, listeners and signal handling.
 //!
-//! Startup and shutdown follow a fixed order (M13):
+//! Startup follows a fixed order (M13), and so does the [`shutdown`]:
 //!
 //! ```text
-//!   start: stores, mesh ─> client and proxy listeners (503 until joined) ─> admin listener ─> joined, sites active ─> ready
-//!   stop:  not ready ─> watches end ─> client and proxy listeners drain ─> purges close and are delivered ─> node ─> admin listener
+//!   stores, mesh ─> client and proxy listeners (503 until joined) ─> admin listener ─> joined, sites active ─> ready
 //! ```
 
+mod api_listeners;
 mod first_token;
+mod handover;
 mod jwt_tokens;
 mod lifecycle;
 pub(crate) mod memory_limit;
 mod origin_series;
 mod peer_gauges;
+mod peer_socket;
 mod recorder;
-mod redis;
 mod services;
 mod settings;
+mod shutdown;
+pub(crate) mod sockets;
+pub(crate) mod systemd;
 
 use std::io::IsTerminal;
 use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, anyhow};
+use futures_util::future::Either;
 use isochrone_config::{IdentityFiles, Loaded, LogFormat, NodeSettings, Problems, TlsFiles};
 use isochrone_edge::caches::CacheHook;
-use isochrone_edge::http3::{Http3Listener, Http3Options};
-use isochrone_edge::{
-    Admin, AdminListener, Api, Auth, Backend, ClientListener, EdgeLimits, ListenerOptions, Operator, Reloaded, SiteOperator, Tls,
-};
+use isochrone_edge::{Admin, AdminListener, Api, Auth, Backend, EdgeLimits, ListenerOptions, Operator, Reloaded, SiteOperator, Tls};
 use isochrone_gossip::{Credentials, MeshOptions, PeerIdentity, Sockets};
 use isochrone_ident::{NodeId, WallMicros, lock};
 use isochrone_node::start_over::Marker;
-use isochrone_node::{EmulatedNetwork, Environment, Hooks, MakeStrong, Node, NodeOptions, NodeParts, StartsOver, SteadyClock, WallClock};
+use isochrone_node::{EmulatedNetwork, Environment, Hooks, MakeStrong, Node, NodeOptions, NodeParts, SteadyClock, WallClock};
 use isochrone_placement::Capacity;
 use isochrone_store::{Medium, Store, StrongStore};
 use rand::RngExt;
+use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
+use self::api_listeners::ApiListeners;
+use self::handover::{HandoverListener, HandoverStep, Predecessor};
+use self::peer_socket::PeerSockets;
 use self::recorder::RecordedMetrics;
 use self::services::{ClusterFileHook, ClusterServices};
+use self::shutdown::RunningDaemon;
+use self::sockets::ListeningSockets;
 use crate::sites::{ProxiedSites, SiteListeners, StartupFile};
 use crate::survey::{DaemonSurvey, SurveySources};
 use crate::traces::{RequestSpans, TraceExport};
@@ -57,6 +66,8 @@ pub type LoadAgain = Box<dyn Fn() -> Result<Loaded, Problems> + Send + Sync>;
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How often stale metrics are removed and the systemd watchdog is notified.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a process that has taken over waits for its peers before it serves the APIs.
+const CONNECT_WAIT: Duration = Duration::from_millis(500);
 
 const COUNCIL_FILE: &str = "council.redb";
 
@@ -79,13 +90,22 @@ type ShutdownSender = watch::Sender<Option<ShutdownReason>>;
 /// Runs a daemon until it shuts down.
 ///
 /// # Errors
-/// If it cannot start, its disk fails, the council rejects it, or it must be restarted with an empty store ([`StartsOver`]).
+/// If it cannot start, its disk fails, the council rejects it, or it must be restarted with an empty store ([`StartsOver`](isochrone_node::StartsOver)).
 pub fn run(loaded: Loaded, load_again: LoadAgain) -> anyhow::Result<()> {
-    run_with(loaded, load_again, None)
+    run_with(loaded, load_again, RunOptions::default())
 }
 
-/// The same, for a daemon that applies a cluster file before it serves its sites.
-pub(crate) fn run_with(loaded: Loaded, load_again: LoadAgain, startup: Option<StartupFile>) -> anyhow::Result<()> {
+/// What only the command line can ask for.
+#[derive(Default)]
+pub(crate) struct RunOptions {
+    /// A cluster file to apply before the sites are served.
+    pub(crate) startup: Option<StartupFile>,
+    /// If set, the daemon replaces one that runs in its data directory, and can be replaced in turn. Its connections then get this long.
+    pub(crate) linger: Option<Duration>,
+}
+
+/// Like [`run`], with options.
+pub(crate) fn run_with(loaded: Loaded, load_again: LoadAgain, options: RunOptions) -> anyhow::Result<()> {
     let filter = start_logging(&loaded.settings)?;
     let metrics = start_metrics()?;
     let traces = TraceExport::start(&loaded.settings)?;
@@ -95,7 +115,7 @@ pub(crate) fn run_with(loaded: Loaded, load_again: LoadAgain, startup: Option<St
         .enable_all()
         .build()
         .context("cannot start the async runtime")?;
-    let outcome = runtime.block_on(Box::pin(daemon(loaded, load_again, filter, metrics, traces.as_ref().map(TraceExport::spans), startup)));
+    let outcome = runtime.block_on(Box::pin(daemon(loaded, load_again, filter, metrics, traces.as_ref().map(TraceExport::spans), options)));
     if let Err(error) = &outcome {
         tracing::error!(error = format!("{error:#}"), "the daemon is exiting");
     }
@@ -113,8 +133,8 @@ fn start_logging(settings: &NodeSettings) -> anyhow::Result<FilterHandle> {
     let filter = EnvFilter::try_new(&settings.log.filter).context("log.filter")?;
     let (filter, handle) = tracing_subscriber::reload::Layer::new(filter);
     let registry = tracing_subscriber::registry().with(filter);
-    let layer =
-        tracing_subscriber::fmt::layer().log_internal_errors(false).with_writer(std::io::stderr).with_ansi(std::io::stderr().is_terminal());
+    let layer = tracing_subscriber::fmt::layer().log_internal_errors(false).with_writer(systemd::LogOutput::new());
+    let layer = layer.with_ansi(std::io::stderr().is_terminal());
     match settings.log.format {
         LogFormat::Text => registry.with(layer).try_init(),
         LogFormat::Json => registry.with(layer.json()).try_init(),
@@ -162,13 +182,46 @@ struct LiveSettings {
     auth: Arc<Auth>,
     cluster_tokens: Mutex<Vec<isochrone_config::Token>>,
     emulation: Option<EmulatedNetwork>,
-    tls: Vec<Arc<Tls>>,
+    http_tls: Option<Arc<Tls>>,
+    admin_tls: Option<Arc<Tls>>,
     sites: Option<Arc<ProxiedSites>>,
     file_hook: Arc<ClusterFileHook>,
     clock: Arc<SteadyClock>,
 }
 
 impl LiveSettings {
+    fn new(
+        loaded: Loaded,
+        load_again: LoadAgain,
+        filter: FilterHandle,
+        environment: &Environment,
+        emulation: Option<EmulatedNetwork>,
+        clock: Arc<SteadyClock>,
+    ) -> anyhow::Result<Arc<Self>> {
+        let settings = &loaded.settings;
+        let open = settings.auth.mode == Some(isochrone_config::AuthMode::None) || settings.auth.mode.is_none();
+        let auth = Arc::new(if open { Auth::none() } else { Auth::tokens(settings::tokens(&settings.auth.token)) });
+        let sites = ProxiedSites::new(settings, environment)?;
+        let file_hook = ClusterFileHook::new(settings, environment, sites.clone(), &auth);
+        Ok(Arc::new(Self {
+            http_tls: tls(settings.http.tls.as_ref(), &file_hook)?,
+            admin_tls: tls(settings.admin.tls.as_ref(), &file_hook)?,
+            loaded: Mutex::new(loaded),
+            load_again,
+            filter,
+            auth,
+            cluster_tokens: Mutex::default(),
+            emulation,
+            sites,
+            file_hook,
+            clock,
+        }))
+    }
+
+    fn tls(&self) -> Vec<Arc<Tls>> {
+        self.http_tls.iter().chain(&self.admin_tls).cloned().collect()
+    }
+
     fn publish_tokens(&self) {
         let mut all = lock(&self.loaded).settings.auth.token.clone();
         all.extend(lock(&self.cluster_tokens).iter().cloned());
@@ -177,7 +230,7 @@ impl LiveSettings {
 
     fn reload(&self) -> Result<Reloaded, String> {
         let new = (self.load_again)().map_err(|problems| problems.to_string())?;
-        for tls in &self.tls {
+        for tls in self.tls() {
             tls.reload().map_err(|e| e.to_string())?;
         }
         let diff = isochrone_config::reload_diff(&lock(&self.loaded), &new);
@@ -199,73 +252,114 @@ async fn daemon(
     filter: FilterHandle,
     metrics: RecordedMetrics,
     spans: Option<Arc<RequestSpans>>,
-    startup: Option<StartupFile>,
+    options: RunOptions,
 ) -> anyhow::Result<()> {
     // Without a handler, a reload during startup would end the process.
-    let (settings, hangup) = (loaded.settings.clone(), handle_signal(SignalKind::hangup())?);
+    let hangup = handle_signal(SignalKind::hangup())?;
+    let settings = loaded.settings.clone();
     let (end, ended) = watch::channel(None);
     let clock = SteadyClock::new(wall_clock());
     let environment = environment(&end, clock.wall());
-    let (sockets, emulation) = settings::sockets(&settings, environment.seed);
-    let open = settings.auth.mode == Some(isochrone_config::AuthMode::None) || settings.auth.mode.is_none();
-    let auth = Arc::new(if open { Auth::none() } else { Auth::tokens(settings::tokens(&settings.auth.token)) });
-    let sites = ProxiedSites::new(&settings, &environment)?;
-    let file_hook = ClusterFileHook::new(&settings, &environment, sites.clone(), &auth);
-    let (http_tls, admin_tls) = (tls(settings.http.tls.as_ref(), &file_hook)?, tls(settings.admin.tls.as_ref(), &file_hook)?);
-    let live = Arc::new(LiveSettings {
-        loaded: Mutex::new(loaded),
-        load_again,
-        filter,
-        auth,
-        cluster_tokens: Mutex::default(),
-        emulation: emulation.clone(),
-        tls: [&http_tls, &admin_tls].into_iter().flatten().cloned().collect(),
-        sites: sites.clone(),
-        file_hook,
-        clock,
-    });
-    tokio::spawn(watch_certificates(live.tls.clone()));
-    let (node, marker) = start_node(&settings, environment.clone(), sockets, &live, &end).await?;
+    let (mut sockets, mut predecessor) = receive_sockets(&settings, options.linger.is_some()).await?;
+    take_over(&mut predecessor, HandoverStep::Node).await?;
+    let stored = StoredNode::open(&settings, &environment).await?;
+    take_over(&mut predecessor, HandoverStep::Listeners).await?;
+    let (network, emulation) = settings::sockets(&settings, environment.seed);
+    let peer_sockets = PeerSockets::new(network);
+    let live = LiveSettings::new(loaded, load_again, filter, &environment, emulation, clock)?;
+    tokio::spawn(watch_certificates(live.tls()));
+    let (node, marker) = start_node(stored, environment.clone(), peer_sockets.clone(), &live, &end).await?;
     let services = live.file_hook.start_services(&node, &settings, &environment).await?;
-    if let Some(sites) = &sites {
-        let (end, startup) = (end.clone(), startup.map(|file| (file, services.audit.clone())));
-        sites.join(&node, &settings.proxy, startup, move |error| drop(end.send_replace(Some(ShutdownReason::Fatal(error)))))?;
+    take_over(&mut predecessor, HandoverStep::Cache).await?;
+    let cache = predecessor.as_mut().and_then(|predecessor| predecessor.cache.take());
+    if let Some(sites) = &live.sites {
+        let end = end.clone();
+        let startup = options.startup.map(|file| (file, services.audit.clone()));
+        sites.join(&node, &settings.proxy, startup, cache, move |error| drop(end.send_replace(Some(ShutdownReason::Fatal(error)))))?;
+    } else {
+        drop(cache);
     }
-    let limits = settings::edge_limits(&settings);
     let (api, admin, survey) = apis(&node, &live, &services, &metrics, spans.clone());
-    let options = |address, tls, threads| ListenerOptions { address, threads, tls, limits: limits.clone() };
-    let http3_tls = http_tls.clone().filter(|_| settings.http.http3);
     // From the first connection on, a stop has to drain.
     let signals = [handle_signal(SignalKind::terminate())?, handle_signal(SignalKind::interrupt())?, hangup];
-    let redis = redis::start(&settings, &node, &live.auth, http_tls.as_ref())?;
-    let listener =
-        ClientListener::start(&options(settings.http.listen, http_tls, settings.http.threads), api.clone()).context("http.listen")?;
-    let http3 = http3_tls.map(|tls| start_http3(&listener, tls, &settings, api)).transpose()?;
-    let proxy_listeners =
-        sites.as_ref().map(|sites| SiteListeners::start(sites, &settings, &live.file_hook.tls, &environment.wall, spans)).transpose()?;
-    // Start this after the client listener, because clients may connect as soon as the admin API reports ready.
-    let admin_listener = AdminListener::start(&options(settings.admin.listen, admin_tls, 1), admin).context("admin.listen")?;
-    tracing::info!(http = %listener.address(), admin = %admin_listener.address(), "serving");
-    let data_dir = settings.node.data_dir.clone();
-    let reason = run_until_shutdown(&node, &settings, ended, signals, &metrics, || finish(&data_dir, marker.as_ref())).await;
-    let drain = settings::drain_timeout(&settings);
-    let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
-    survey.announce_drain(matches!(reason, ShutdownReason::Requested)).await;
-    node.end_watches();
-    let (clients, redis, proxy_listeners) = tokio::join!(drain_clients(listener, http3, drain), redis::drain(redis, drain), async {
-        match proxy_listeners {
-            Some(proxy_listeners) => proxy_listeners.drain(drain).await,
-            None => 0,
-        }
-    });
-    let cut = clients + redis + proxy_listeners;
-    tracing::info!(cut, "connections drained");
-    if let Some(sites) = &sites {
-        sites.proxy.close_tails();
-        sites.proxy.close_purges().await;
+    let mut sites = None;
+    if let Some(proxied) = &live.sites {
+        let listeners = SiteListeners::start(proxied, &settings, &mut sockets, &live.file_hook.tls, &environment.wall, spans)?;
+        sites = Some((Arc::clone(proxied), listeners));
     }
-    services.audit.flush().await;
-    stop_node(&node, reason, data_dir, admin_listener).await
+    if predecessor.is_some() {
+        wait_until_writable(&node).await;
+    }
+    let api = ApiListeners::start(&settings, &mut sockets, &api, &node, &live.auth, live.http_tls.as_ref())?;
+    // Start this after the client listener, because clients may connect as soon as the admin API reports ready.
+    let admin = start_admin(&settings, &mut sockets, live.admin_tls.clone(), admin).context("admin.listen")?;
+    tracing::info!(http = %api.http.address(), admin = %admin.address(), "serving");
+    let data_dir = settings.node.data_dir.clone();
+    let handover = options.linger.map(|_| HandoverListener::bind(&data_dir)).transpose().context("cannot listen for the next process")?;
+    let ending = {
+        let stopped = run_until_shutdown(&node, &settings, ended, signals, &metrics, || finish(&data_dir, marker.as_ref()));
+        let replaced = async {
+            match &handover {
+                Some(listener) => listener.accept(&sockets).await,
+                None => std::future::pending().await,
+            }
+        };
+        match futures_util::future::select(pin!(stopped), pin!(replaced)).await {
+            Either::Left((reason, _)) => Either::Left(reason),
+            Either::Right((successor, _)) => Either::Right(successor),
+        }
+    };
+    drop(handover);
+    let running = RunningDaemon { settings, node, survey, audit: services.audit, sites, api, admin, sockets, peer_sockets, predecessor };
+    match ending {
+        Either::Left(reason) => running.stop(reason).await,
+        Either::Right(successor) => running.hand_over(successor, options.linger.unwrap_or_default()).await,
+    }
+}
+
+/// Collects the sockets that are open already. With `may_take_over`, those of a running daemon are among them.
+async fn receive_sockets(settings: &NodeSettings, may_take_over: bool) -> anyhow::Result<(ListeningSockets, Option<Predecessor>)> {
+    // Bad files must fail the start while the running daemon is undisturbed, and before the store is open.
+    for files in [&settings.http.tls, &settings.admin.tls].into_iter().flatten() {
+        Tls::load(files.cert.clone(), files.key.clone()).context("tls")?;
+    }
+    let mut sockets = ListeningSockets::default();
+    let mut predecessor = None;
+    if may_take_over {
+        predecessor =
+            Predecessor::connect(&settings.node.data_dir, &mut sockets).await.context("cannot take over from the running daemon")?;
+    }
+    if predecessor.is_some() {
+        check_peer_files(settings, peer_files(settings)?)?;
+        tracing::info!("taking over from the running daemon");
+    }
+    sockets.add_activated();
+    sockets.close_unused(settings);
+    Ok((sockets, predecessor))
+}
+
+async fn take_over(predecessor: &mut Option<Predecessor>, step: HandoverStep) -> anyhow::Result<()> {
+    let Some(predecessor) = predecessor else { return Ok(()) };
+    predecessor.request(step).await.with_context(|| format!("the running daemon has not completed the handover's step {step:?}"))
+}
+
+/// Lets the clients wait in the kernel's queue while the node connects to its peers, because their writes would get 503.
+async fn wait_until_writable(node: &Node) {
+    let is_waiting = || Operator::checks(node).iter().any(|check| !check.ok && matches!(check.name.as_str(), "clock" | "placement"));
+    let deadline = tokio::time::Instant::now() + CONNECT_WAIT;
+    while is_waiting() && tokio::time::Instant::now() < deadline {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+fn start_admin(
+    settings: &NodeSettings,
+    sockets: &mut ListeningSockets,
+    tls: Option<Arc<Tls>>,
+    admin: Admin,
+) -> anyhow::Result<AdminListener> {
+    let options = ListenerOptions { address: settings.admin.listen, threads: 1, tls, limits: settings::edge_limits(settings) };
+    Ok(AdminListener::start_on(sockets.tcp_alone(options.address)?, &options, admin)?)
 }
 
 /// Builds the client API, the admin API and the survey that both use.
@@ -301,24 +395,6 @@ fn apis(
     (api.with_survey(survey.clone()), admin.with_survey(survey.clone()), survey)
 }
 
-/// Stops the node after its client connections have drained.
-async fn stop_node(node: &Node, reason: ShutdownReason, data_dir: PathBuf, admin_listener: AdminListener) -> anyhow::Result<()> {
-    // This runs after draining, so that the last accepted writes are saved with the other unreplicated ones.
-    let decided = if matches!(reason, ShutdownReason::StartOver) { Some(prepare_start_over(node, data_dir.clone()).await?) } else { None };
-    if node.is_removed() {
-        let (node, data_dir) = (node.clone(), data_dir);
-        tokio::task::spawn_blocking(move || node.keep_unacknowledged(&data_dir)).await.context("saving the unacknowledged writes")?;
-    }
-    node.wait_until_departure_is_reported().await;
-    node.stop().await;
-    admin_listener.drain(Duration::from_secs(1)).await;
-    match (reason, decided) {
-        (_, Some(starts_over)) => Err(starts_over.into()),
-        (ShutdownReason::Fatal(reason), _) => Err(anyhow!(reason)),
-        (ShutdownReason::Requested | ShutdownReason::StartOver, None) => Ok(()),
-    }
-}
-
 /// Reloads listener certificates that changed on disk. An invalid one is logged once, and the active one stays in use.
 async fn watch_certificates(listeners: Vec<Arc<Tls>>) {
     loop {
@@ -332,35 +408,6 @@ async fn watch_certificates(listeners: Vec<Arc<Tls>>) {
             }
         }
     }
-}
-
-/// Starts HTTP/3 on the client listener's port, and advertises it in that listener's responses.
-fn start_http3(listener: &ClientListener, tls: Arc<Tls>, settings: &NodeSettings, api: Api) -> anyhow::Result<Http3Listener> {
-    // The port may have been chosen by the system.
-    let address = listener.address();
-    let options = Http3Options { address, threads: settings.http.threads, tls, limits: settings::edge_limits(settings) };
-    let http3 = Http3Listener::start(options, api).context("http.listen over UDP, for HTTP/3 (disable it with `http.http3 = false`)")?;
-    listener.advertise_http3(Some(address.port()));
-    Ok(http3)
-}
-
-/// Finishes the requests in flight. Returns how many connections were closed at the timeout.
-async fn drain_clients(listener: ClientListener, http3: Option<Http3Listener>, within: Duration) -> usize {
-    listener.advertise_http3(None);
-    let http3 = async {
-        match http3 {
-            Some(http3) => http3.drain(within).await.cut,
-            None => 0,
-        }
-    };
-    let (drained, cut) = tokio::join!(listener.drain(within), http3);
-    drained.cut + cut
-}
-
-/// Prepares the restart with an empty store. Scans the whole store, so it runs on a blocking thread.
-async fn prepare_start_over(node: &Node, data_dir: PathBuf) -> anyhow::Result<StartsOver> {
-    let node = node.clone();
-    Ok(tokio::task::spawn_blocking(move || node.decide_to_start_over(&data_dir)).await.context("starting over")??)
 }
 
 /// Completes a restart with an empty store. Called when the node is ready, which means that the council has admitted the new store.
@@ -392,25 +439,47 @@ fn tls(files: Option<&TlsFiles>, hook: &ClusterFileHook) -> anyhow::Result<Optio
         .transpose()
 }
 
+fn peer_files(settings: &NodeSettings) -> anyhow::Result<IdentityFiles> {
+    settings.peer.identity().ok_or_else(|| {
+        anyhow!("peer.ca, peer.cert and peer.key are not set: create them with `isochrone certs ca` and `isochrone certs node`")
+    })
+}
+
+/// A node's identity and its open store. Opening it is the slow part of a start.
+struct StoredNode {
+    settings: NodeSettings,
+    files: IdentityFiles,
+    identity: PeerIdentity,
+    marker: Option<Marker>,
+    store: Store,
+}
+
+impl StoredNode {
+    async fn open(settings: &NodeSettings, environment: &Environment) -> anyhow::Result<Self> {
+        let files = peer_files(settings)?;
+        let identity = identity_of(&files.cert)?;
+        check_identity(settings, &identity)?;
+        let data_dir = &settings.node.data_dir;
+        std::fs::create_dir_all(data_dir).with_context(|| format!("node.data_dir {}", data_dir.display()))?;
+        let marker = Marker::read(data_dir)?;
+        let settings = settings_for_start_over(settings, identity.node, marker.as_ref())?;
+        let store = open_store(&settings, environment).await?;
+        if let Some(marker) = &marker {
+            marker.start_over()?.hand_on(&store).await?;
+        }
+        Ok(Self { settings, files, identity, marker, store })
+    }
+}
+
 async fn start_node(
-    settings: &NodeSettings,
+    stored: StoredNode,
     environment: Environment,
     sockets: Arc<dyn Sockets>,
     live: &Arc<LiveSettings>,
     end: &ShutdownSender,
 ) -> anyhow::Result<(Node, Option<Marker>)> {
-    let files = settings.peer.identity().ok_or_else(|| {
-        anyhow!("peer.ca, peer.cert and peer.key are not set: create them with `isochrone certs ca` and `isochrone certs node`")
-    })?;
-    let identity = identity_of(&files.cert)?;
-    check_identity(settings, &identity)?;
-    std::fs::create_dir_all(&settings.node.data_dir).with_context(|| format!("node.data_dir {}", settings.node.data_dir.display()))?;
-    let marker = Marker::read(&settings.node.data_dir)?;
-    let settings = &settings_for_start_over(settings, identity.node, marker.as_ref())?;
-    let store = open_store(settings, &environment).await?;
-    if let Some(marker) = &marker {
-        marker.start_over()?.hand_on(&store).await?;
-    }
+    let StoredNode { settings, files, identity, marker, store } = stored;
+    let settings = &settings;
     let council = open_council(&settings.node.data_dir)?;
     let credentials = credentials(files);
     let parts = NodeParts {
@@ -627,14 +696,14 @@ async fn run_until_shutdown(
             _ = hangup.recv() => reload(node, announced).await,
             _ = housekeeping.tick() => {
                 drop_removed_peer_metrics(node, metrics);
-                let _ = sd_notify::notify(&[sd_notify::NotifyState::Watchdog]);
+                systemd::notify(&[NotifyState::Watchdog]);
             }
             _ = ready.tick(), if !announced => {
                 announced = node.is_ready();
                 if announced {
                     tracing::info!("ready");
                     on_ready();
-                    let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+                    systemd::notify(&[NotifyState::Ready]);
                 }
             }
         }
@@ -651,13 +720,13 @@ fn drop_removed_peer_metrics(node: &Node, metrics: &RecordedMetrics) {
 
 /// Reloads the settings. Notifies systemd only if readiness was already `announced`, because a reload ends with `READY=1`.
 async fn reload(node: &Node, announced: bool) {
-    let notify = |states: &[sd_notify::NotifyState<'_>]| announced.then(|| sd_notify::notify(states));
-    notify(&[sd_notify::NotifyState::Reloading, sd_notify::NotifyState::monotonic_usec_now().unwrap_or(sd_notify::NotifyState::Reloading)]);
+    let notify = |states: &[NotifyState<'_>]| announced.then(|| systemd::notify(states));
+    notify(&[NotifyState::Reloading, NotifyState::monotonic_usec_now().unwrap_or(NotifyState::Reloading)]);
     match Operator::reload(node).await {
         Ok(done) => tracing::info!(changed = ?done.changed, restart_needed = ?done.restart_needed, "reloaded"),
         Err(error) => tracing::error!(%error, "reload failed; nothing was reloaded"),
     }
-    notify(&[sd_notify::NotifyState::Ready]);
+    notify(&[NotifyState::Ready]);
 }
 
 const CERTIFICATE_EXPIRY: &str = "isochrone_http_certificate_expiry_timestamp_seconds";

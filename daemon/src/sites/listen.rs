@@ -1,12 +1,12 @@
 //! Starts the proxy's listeners from the settings.
 
 use std::io::ErrorKind;
-use std::net::UdpSocket;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use http::header::ALLOW;
 use http::uri::Scheme;
 use http::{HeaderValue, Request, Response, StatusCode};
@@ -17,9 +17,10 @@ use isochrone_proxy::{ClientInfo, Proxy, RequestBody, ResponseBody};
 use isochrone_tls::{CertificateStore, ClusterTls, UnknownName};
 
 use super::ProxiedSites;
-use super::inherited::InheritedSockets;
-use crate::http3::{Http3Handler, Http3Listener, Http3Options};
+use crate::http3::internal::SharedUdpSocket;
+use crate::http3::{Http3Listener, Http3Options};
 use crate::node::WallClock;
+use crate::process::sockets::ListeningSockets;
 use crate::traces::{RequestSpans, TracedProxy};
 
 /// How often the certificate files are checked for changes.
@@ -27,19 +28,19 @@ const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The listeners that clients connect to.
 pub(crate) struct SiteListeners {
-    proxy: Proxy,
     tcp: Vec<ProxyListener>,
-    http3: Option<Http3Listener>,
+    http3: Vec<Http3Listener>,
 }
 
 impl SiteListeners {
-    /// Opens the listeners. A socket from systemd is used if it has the configured address.
+    /// Opens the listeners.
     ///
     /// # Errors
     /// If an address cannot be bound or no certificate can be used. Nothing is left open.
     pub(crate) fn start(
         sites: &ProxiedSites,
         settings: &NodeSettings,
+        sockets: &mut ListeningSockets,
         cluster: &Arc<ClusterTls>,
         wall: &WallClock,
         spans: Option<Arc<RequestSpans>>,
@@ -48,8 +49,8 @@ impl SiteListeners {
         let tls = settings.has_proxy_tls().then(|| load_certificates(sites, settings, cluster)).transpose()?;
         proxy.use_acme(Arc::clone(cluster), settings.proxy.listen.filter(|_| tls.is_some()).map(|address| address.port()));
         match spans {
-            None => Self::open(&proxy, sites, settings, tls, wall),
-            Some(spans) => Self::open(&TracedProxy { proxy, spans }, sites, settings, tls, wall),
+            None => Self::open(&proxy, sites, settings, sockets, tls, wall),
+            Some(spans) => Self::open(&TracedProxy { proxy, spans }, sites, settings, sockets, tls, wall),
         }
     }
 
@@ -57,6 +58,7 @@ impl SiteListeners {
         handler: &impl RequestHandler,
         sites: &ProxiedSites,
         settings: &NodeSettings,
+        sockets: &mut ListeningSockets,
         tls: Option<Arc<Certificates>>,
         wall: &WallClock,
     ) -> anyhow::Result<Self> {
@@ -72,54 +74,49 @@ impl SiteListeners {
             ("proxy.plain_listen", proxy.plain_listen, None),
             ("proxy.purge_listen", proxy.purge_listen, None),
         ];
-        let mut inherited = InheritedSockets::from_env();
-        inherited.warn_of_unused(&addresses.iter().filter_map(|(_, address, _)| *address).collect::<Vec<_>>());
-        let (mut listeners, mut http3) = (Vec::new(), None);
+        let mut listeners = Self { tcp: Vec::new(), http3: Vec::new() };
         for (key, address, tls) in addresses {
             let Some(address) = address else { continue };
-            let sockets = inherited.take_tcp(address);
-            let is_activated = !sockets.is_empty();
+            let bound = sockets.tcp(address, proxy.threads).context(key)?;
             let options = ProxyListenerOptions {
                 address,
                 threads: proxy.threads,
-                inherited: sockets,
+                inherited: Vec::new(),
                 tls: tls.clone(),
                 proxy_protocol: proxy.proxy_protocol.nets().to_vec(),
                 limits: limits(settings),
                 wall: Arc::clone(wall),
             };
             let listener = match key {
-                "proxy.purge_listen" => ProxyListener::start(options, PurgeOnlyHandler(Proxy::clone(&sites.proxy))),
-                _ => ProxyListener::start(options, handler.clone()),
+                "proxy.purge_listen" => ProxyListener::start_on(bound, options, PurgeOnlyHandler(Proxy::clone(&sites.proxy))),
+                _ => ProxyListener::start_on(bound, options, handler.clone()),
             };
             let listener = listener.context(key)?;
             tracing::info!(address = %listener.address(), key, "proxy listener started");
-            if let Some(tls) = tls.filter(|_| proxy.http3) {
-                let gate = Gate::new(handler.clone(), Arc::clone(&tls), limits(settings));
-                let options = Http3Options { address: listener.address(), threads: proxy.threads, tls, limits: http3_limits(proxy) };
-                http3 = start_http3(inherited.take_udp(address), is_activated, options, gate)?;
-                listener.advertise_http3(http3.as_ref().map(|http3| http3.address().port()));
+            if proxy.http3
+                && let Some(tls) = tls
+            {
+                const KEY: &str = "proxy.listen over UDP, for HTTP/3 (disable it with `proxy.http3 = false`)";
+                let address = listener.address();
+                for socket in udp_sockets(sockets, address).context(KEY)? {
+                    let gate = Gate::new(handler.clone(), Arc::clone(&tls), limits(settings));
+                    let options = Http3Options { address, threads: proxy.threads, tls: Arc::clone(&tls), limits: http3_limits(proxy) };
+                    listeners.http3.push(Http3Listener::start_shared(socket, options, gate).context(KEY)?);
+                    listener.advertise_http3(Some(address.port()));
+                }
             }
-            listeners.push(listener);
+            listeners.tcp.push(listener);
         }
-        Ok(Self { proxy: Proxy::clone(&sites.proxy), tcp: listeners, http3 })
+        Ok(listeners)
     }
 
-    /// Finishes the requests in flight. Returns how many connections were closed at the timeout.
-    pub(crate) async fn drain(mut self, within: Duration) -> usize {
+    /// Finishes the requests in flight. Returns how many connections were closed at the timeout. It may be cancelled and called again.
+    pub(crate) async fn drain(&mut self, within: Duration) -> usize {
         self.tcp.iter().for_each(|listener| listener.advertise_http3(None));
-        let tcp = futures_util::future::join_all(self.tcp.iter_mut().map(|listener| listener.drain_connections(within)));
-        let http3 = async {
-            match &mut self.http3 {
-                Some(http3) => http3.drain_connections(within).await.cut,
-                None => 0,
-            }
-        };
+        let tcp = join_all(self.tcp.iter_mut().map(|listener| listener.drain_connections(within)));
+        let http3 = join_all(self.http3.iter_mut().map(|listener| listener.drain_connections(within)));
         let (tcp, http3) = tokio::join!(tcp, http3);
-        if tokio::time::timeout(within, self.proxy.flush()).await.is_err() {
-            tracing::warn!("timed out flushing the cache's disk tier; the unwritten responses will be fetched again");
-        }
-        tcp.iter().map(|drained| drained.cut).sum::<usize>() + http3
+        tcp.iter().chain(&http3).map(|drained| drained.cut).sum()
     }
 }
 
@@ -140,25 +137,16 @@ impl RequestHandler for PurgeOnlyHandler {
     }
 }
 
-/// Starts HTTP/3 on the inherited socket, or binds one.
+/// The sockets for HTTP/3.
 ///
 /// A socket unit without `ListenDatagram` leaves the daemon no way to bind a privileged UDP port. The sites are then served over TCP only.
-fn start_http3(
-    socket: Option<UdpSocket>,
-    is_activated: bool,
-    options: Http3Options<Certificates>,
-    gate: impl Http3Handler,
-) -> anyhow::Result<Option<Http3Listener>> {
-    let started = match socket {
-        Some(socket) => Http3Listener::start_on(socket, options, gate),
-        None => Http3Listener::start(options, gate),
-    };
-    match started {
-        Err(ListenError::Bind { address, reason }) if is_activated && reason.kind() == ErrorKind::PermissionDenied => {
+fn udp_sockets(sockets: &mut ListeningSockets, address: SocketAddr) -> Result<Vec<SharedUdpSocket>, ListenError> {
+    match sockets.udp(address) {
+        Err(ListenError::Bind { reason, .. }) if sockets.is_activated(address) && reason.kind() == ErrorKind::PermissionDenied => {
             tracing::warn!(%reason, "HTTP/3 is off: add ListenDatagram={address} to isochrone.socket, or set `proxy.http3 = false`");
-            Ok(None)
+            Ok(Vec::new())
         }
-        started => started.map(Some).context("proxy.listen over UDP, for HTTP/3 (disable it with `proxy.http3 = false`)"),
+        bound => bound,
     }
 }
 

@@ -6,26 +6,30 @@
 //!   admin listener ── sites, why, purge, warm, /compat ──> SiteOperator
 //! ```
 
-mod inherited;
 mod listen;
 mod operator;
 mod origin_hook;
 mod startup_file;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use anyhow::Context;
 use isochrone_config::{AccessLogFormat, CacheProfile, NodeSettings, Proxy as ProxySettings, Site, SiteList, UpstreamSpec};
+use isochrone_edge::ServingState;
 use isochrone_proxy::account::{AccessLog, Ledger, LogFormat, LogOptions, LogSink, NO_ORIGIN, POINT_EVERY, Samples};
 use isochrone_proxy::cache::{CacheOptions, DiskOptions};
 use isochrone_proxy::cluster::ClusterOptions;
+use isochrone_proxy::internal::{DaemonHealth, report_daemon_health, take_over_cache};
 use isochrone_proxy::route::TableSettings;
 use isochrone_proxy::upstream::SystemNet;
 use isochrone_proxy::{Proxy, ProxyParts};
 use isochrone_tls::CertificateStore;
+use rustls::pki_types::UnixTime;
+use tokio::net::UnixStream;
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 
 use crate::audit::ClusterAudit;
 use crate::node::{Environment, Node};
@@ -40,6 +44,8 @@ const OWN_SITE: &str = "site";
 /// How long after the start that site waits for the cluster's sites, whose hosts it would otherwise serve.
 const OWN_SITE_WAIT: Duration = Duration::from_secs(1);
 
+/// How long requests wait for the previous process's cache. The rest of it arrives while they are served.
+const CACHE_WAIT: Duration = Duration::from_millis(400);
 /// How often entries that can no longer be served are removed from the cache.
 const SWEEP_EVERY: Duration = Duration::from_mins(5);
 /// How often to check whether a backlog of purges requires an earlier sweep.
@@ -100,22 +106,32 @@ impl ProxiedSites {
     }
 
     /// Connects the cache to the node's cluster, and holds requests until the cluster's sites are active (M13). With `startup`,
-    /// those are that file's, and `on_failure` is called if it is refused.
+    /// those are that file's, and `on_failure` is called if it is refused. `previous_cache` brings the entries of the process that this one
+    /// replaces.
     ///
     /// # Errors
     /// If the store cannot be read.
     pub(crate) fn join(
-        &self,
+        self: &Arc<Self>,
         node: &Node,
         settings: &ProxySettings,
         startup: Option<(StartupFile, Arc<ClusterAudit>)>,
+        previous_cache: Option<UnixStream>,
         on_failure: impl FnOnce(String) + Send + 'static,
     ) -> anyhow::Result<()> {
         self.proxy.join(node.cache_parts(cluster_options(settings))?);
         self.proxy.hold_requests();
+        report_daemon_health(&self.proxy, SiteDaemon { node: node.clone(), sites: Arc::downgrade(self) });
+        let (loaded, is_loaded) = oneshot::channel();
+        if let Some(stream) = previous_cache {
+            tokio::spawn(take_over_cache(Proxy::clone(&self.proxy), stream, loaded));
+        } else {
+            drop(loaded);
+        }
         // The site of `proxy.to` needs no cluster.
         let (node, proxy, wait) = (node.clone(), self.proxy.clone(), if self.own.is_some() { OWN_SITE_WAIT } else { Duration::MAX });
         tokio::spawn(async move {
+            drop(tokio::time::timeout(CACHE_WAIT, is_loaded).await);
             drop(tokio::time::timeout(wait, node.wait_for_origins()).await);
             if let Some((startup, audit)) = &startup
                 && let Err(error) = startup.apply(&node, audit).await
@@ -144,6 +160,23 @@ impl ProxiedSites {
         self.proxy.activate(&all).map_err(|faults| faults.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
         self.ledger.set_origins(&self.proxy.table().origins().iter().map(|origin| Arc::clone(&origin.name)).collect::<Vec<_>>());
         Ok(())
+    }
+}
+
+/// The daemon, as the sites' health checks see it.
+struct SiteDaemon {
+    node: Node,
+    sites: Weak<ProxiedSites>,
+}
+
+impl DaemonHealth for SiteDaemon {
+    fn is_draining(&self) -> bool {
+        self.node.serving_state() == ServingState::Draining
+    }
+
+    fn lacks_certificate(&self, host: &str) -> bool {
+        let Some(store) = self.sites.upgrade().and_then(|sites| sites.certificates.get().cloned()) else { return false };
+        !store.find(host).is_some_and(|certificate| certificate.is_valid_at(UnixTime::now()))
     }
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::certificates::CertificateProblem;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "ask", rename_all = "snake_case")]
 pub(crate) enum SurveyRequest {
     /// Requests a [`DaemonSummary`].
@@ -18,6 +18,8 @@ pub(crate) enum SurveyRequest {
     Report { since: u64 },
     /// Requests a [`DaemonReport`] with machine and network measurements instead of traffic points.
     Examine,
+    /// Requests a [`PortProbe`] of a machine that is about to join.
+    Probe { address: String },
 }
 
 /// What every daemon polls from the others. `/v1/regions` shows all of it but `signing`.
@@ -212,6 +214,7 @@ mod tests {
     fn the_bytes_of_every_message_are_pinned() {
         let requests = [SurveyRequest::Brief, SurveyRequest::Report { since: 7 }, SurveyRequest::Examine];
         assert_eq!(encode(&requests), r#"[{"ask":"brief"},{"ask":"report","since":7},{"ask":"examine"}]"#);
+        assert_eq!(encode(&SurveyRequest::Probe { address: "a:1".to_owned() }), r#"{"ask":"probe","address":"a:1"}"#);
         let pinned: String = include_str!("messages.json").split_whitespace().collect();
         assert_eq!(encode(&serde_json::from_str::<DaemonReport>(&pinned).expect("it is read")), pinned);
     }

@@ -15,9 +15,10 @@ mod certificates;
 mod concerns;
 mod hot_keys;
 mod hour;
+pub(crate) mod join;
 mod machine;
 pub(crate) mod messages;
-mod port_probe;
+pub(crate) mod port_probe;
 mod regions;
 pub(crate) mod renewal;
 mod report;
@@ -29,7 +30,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use isochrone_config::NodeSettings;
 use isochrone_council::Member;
-use isochrone_edge::{ClusterSurvey, HealthLevel, HealthSummary, RegionList, RenderMetrics, ServingState};
+use isochrone_edge::{ClusterSurvey, EnrollError, HealthLevel, HealthSummary, RegionList, RenderMetrics, ServingState};
 use isochrone_ident::{NodeId, WallClock, lock};
 use isochrone_node::{Node, SurveyError};
 use serde::de::DeserializeOwned;
@@ -91,7 +92,7 @@ pub(crate) struct DaemonSurvey {
 }
 
 impl DaemonSurvey {
-    /// Starts measuring, polling and responding. The tasks run until the runtime shuts down.
+    /// Starts measuring, polling and responding. The tasks run until the node stops.
     pub(crate) fn start(sources: SurveySources) -> Arc<Self> {
         let survey = Arc::new(Self {
             sources,
@@ -110,10 +111,10 @@ impl DaemonSurvey {
             let survey = responder.upgrade();
             Box::pin(async move { survey?.respond(serde_json::from_slice(&request).ok()?).await })
         }));
-        tokio::spawn(Arc::clone(&survey).record_figures_periodically());
-        tokio::spawn(Arc::clone(&survey).poll_summaries());
-        tokio::spawn(Arc::clone(&survey).monitor_renewal());
-        tokio::spawn(Arc::clone(&survey).gossip_history());
+        survey.sources.node.spawn(Arc::clone(&survey).record_figures_periodically());
+        survey.sources.node.spawn(Arc::clone(&survey).poll_summaries());
+        survey.sources.node.spawn(Arc::clone(&survey).monitor_renewal());
+        survey.sources.node.spawn(Arc::clone(&survey).gossip_history());
         survey
     }
 
@@ -217,8 +218,9 @@ impl DaemonSurvey {
     }
 
     async fn request_all(&self, request: SurveyRequest) -> Value {
+        let request = &request;
         let survey_one = |member: Member| async move {
-            let response = self.request_from(member.node, request).await;
+            let response = self.request_from(member.node, request.clone()).await;
             SurveyedDaemon {
                 node: member.node.to_string(),
                 region: member.region.to_string(),
@@ -255,5 +257,9 @@ impl ClusterSurvey for DaemonSurvey {
 
     fn examine(&self) -> BoxFuture<'_, Value> {
         Box::pin(self.request_all(SurveyRequest::Examine))
+    }
+
+    fn prepare_join<'a>(&'a self, body: &'a [u8]) -> BoxFuture<'a, Result<Value, EnrollError>> {
+        Box::pin(async { Ok(json!(self.plan_join(body).await?)) })
     }
 }

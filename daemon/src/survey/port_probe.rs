@@ -23,7 +23,7 @@ const TRIES: u32 = 5;
 const HEADER: &[u8] = b"\xc0\x1a\x2a\x3a\x4a\x08knocking\x00";
 
 /// Probes every address that `address` resolves to from the interface of `from`, and returns the best result.
-pub(super) async fn probe(from: IpAddr, node: Option<String>, address: String, within: Duration) -> PortProbe {
+pub(crate) async fn probe(from: IpAddr, node: Option<String>, address: String, within: Duration) -> PortProbe {
     let end = Instant::now() + within;
     let best = async {
         let found = timeout_at(end, lookup_host(&address)).await.map_err(|_| io::Error::other("DNS resolution timed out"))??;
@@ -34,6 +34,16 @@ pub(super) async fn probe(from: IpAddr, node: Option<String>, address: String, w
     }
     .await;
     PortProbe { node, address, error: best.as_ref().err().map(ToString::to_string), payload_bytes: best.unwrap_or(0) }
+}
+
+/// Responds to one probe as a daemon would, on a machine that has none yet.
+pub(crate) async fn respond(socket: &UdpSocket) -> io::Result<()> {
+    let mut packet = [0; HEADER.len()];
+    let (_, from) = socket.recv_from(&mut packet).await?;
+    if packet != HEADER {
+        return Err(io::Error::other("it is not a probe"));
+    }
+    socket.send_to(b"\xc0\0\0\0\0", from).await.map(drop)
 }
 
 async fn largest_payload(from: IpAddr, to: SocketAddr, within: Duration) -> io::Result<u16> {

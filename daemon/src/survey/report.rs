@@ -16,6 +16,10 @@ impl DaemonSurvey {
                 let (hour, hot_keys) = (lock(&self.hour).since(since), lock(&self.hot_keys).hottest());
                 encode(&DaemonReport { hour, hot_keys, ..self.report()? })
             }
+            SurveyRequest::Probe { address } => {
+                let settings = &self.sources.settings;
+                encode(&port_probe::probe(settings.peer.listen.ip(), None, address, settings.survey.timeout.duration() / 2).await)
+            }
             SurveyRequest::Examine => encode(&self.report_with_measurements().await?),
         })
     }

@@ -28,6 +28,12 @@ pub struct StoreUsage {
 
 /// What replication needs from a store that evicts and fills up.
 pub trait ReplicaStore {
+    /// Makes the store write back all evictable values from now on, so that it closes quickly. Returns the bytes that are left.
+    fn prepare_close(&self) -> u64;
+
+    /// Empties the memory tiers of a store that is closed.
+    fn free_memory(&self);
+
     /// Like [`Store::get`], but it does not count as a use of the key.
     fn peek(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<Option<Record>, ReadError>;
 
@@ -90,6 +96,16 @@ pub trait ReplicaStore {
 }
 
 impl ReplicaStore for Store {
+    fn prepare_close(&self) -> u64 {
+        self.shared.cache.is_closing.store(true, Ordering::Relaxed);
+        self.shared.cache.usage().dirty_bytes
+    }
+
+    fn free_memory(&self) {
+        self.shared.cache.clear_index();
+        self.shared.memory.lend(u64::MAX);
+    }
+
     fn peek(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<Option<Record>, ReadError> {
         let name = BorrowedName::new(ns, kind, key);
         self.find(slot, (ns, kind, key), || self.shared.cache.peek(slot, name)?.into_record(), parts::load)

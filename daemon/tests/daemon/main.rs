@@ -5,6 +5,7 @@ mod dev;
 mod http3;
 mod lock;
 mod operators;
+mod restart;
 mod setup;
 
 /// Sends a signal such as `-TERM` with the shell's own `kill`, because a minimal system has no program of that name.

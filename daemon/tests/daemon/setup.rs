@@ -142,18 +142,31 @@ fn m15_three_machines_form_a_cluster_with_one_command_each() {
     success(&second.run(&format!("put strong/proof joined --token {admin}")));
     assert_eq!(success(&third.run(&format!("get strong/proof --token {admin}"))).trim(), "joined");
 
-    // The join token is no API token, and a joined machine has received no secret.
+    // The join token is no API token. Root on each member has a token that only its own daemon accepts.
+    success(&second.run("members"));
+    let at_third = format!("members --admin-url https://{IP}:{}", third.ports[2]);
+    assert_failure(&second.run(&at_third), 1, "Pass a token");
+    // That reached the third machine with the second one's CA file.
+    assert_eq!(second.read("etc/https-ca.crt"), first.read("etc/https-ca.crt"));
+    assert!(
+        isochrone_gossip::PeerIdentity::of_certificate(
+            &isochrone_pem::certificates(third.read("etc/https.crt").as_bytes()).expect("PEM")[0]
+        )
+        .is_err()
+    );
     for line in ["members", "get strong/proof", "join-token create", "join-token revoke"] {
-        assert_failure(&second.run(line), 1, "Pass a token");
         assert_failure(&second.run(&format!("{line} --token {}", secret(&token))), 1, "Pass a token");
     }
     assert_failure(&second.run(&format!("join-token create --token {admin}")), 1, "use one that has seal.key");
     let mode = |machine: &Machine, name| fs::metadata(machine.path(name)).ok().map(|file| file.permissions().mode() & 0o777);
-    for name in ["etc/ca.key", "etc/seal.key", "etc/admin-token"] {
+    for name in ["etc/ca.key", "etc/seal.key"] {
         assert_eq!((mode(&first, name), mode(&second, name)), (Some(0o600), None), "{name}");
     }
     for machine in [&first, &second, &third] {
-        assert_eq!(["etc/node.key", "etc/https.key", "data"].map(|name| mode(machine, name)), [Some(0o600), Some(0o600), Some(0o700)]);
+        assert_eq!(mode(machine, "data"), Some(0o700));
+        for name in ["etc/node.key", "etc/https.key", "etc/admin-token", "etc/backup-access.env"] {
+            assert_eq!(mode(machine, name), Some(0o600), "{name}");
+        }
         assert!(!machine.read("log").contains(secret(&token)) && !machine.read("log").contains(&admin));
     }
 
@@ -214,4 +227,28 @@ fn a_failed_init_leaves_no_files_and_keeps_existing_data() {
     fs::write(machine.path("data/data.redb"), "precious").expect("written");
     assert_failure(&machine.set_up("init --region us-east"), 1, "is not empty");
     assert_eq!((machine.file_count(), machine.read("data/data.redb").as_str()), (1, "precious"));
+}
+
+#[test]
+fn join_needs_an_address_that_the_members_reach_and_copies_their_listeners() {
+    let mut first = Machine::new();
+    let token = field(&first.set_up("init --region us-east"), "join_token");
+    let [proxy, redis] = [(); 2].map(|()| free_address().port());
+    // On another address, so that the ports are free on the new machine's.
+    let listeners = format!("[proxy]\nlisten = '127.0.0.2:{proxy}'\n[redis]\nlisten = '127.0.0.2:{redis}'\n");
+    fs::write(first.path("etc/isochrone.toml"), first.read("etc/isochrone.toml") + &listeners).expect("written");
+    first.start();
+    first.wait_for_log(": ready");
+    let mut second = Machine::new();
+    second.assert_join_fails(&format!("{token} --advertise {}", free_address()), 1, "UDP from us-east does not reach");
+    second.assert_join_fails(&format!("{token} --advertise {IP}:{}", first.ports[0]), 1, "the address of another machine");
+    success(&second.set_up(&format!("join {token} --region eu-west")));
+    second.start();
+    second.wait_for_log(&format!("proxy listener started address={IP}:{proxy}"));
+    second.wait_for_log(&format!("serving Redis clients address={IP}:{redis}"));
+    second.wait_for_log(": ready");
+    assert!(String::from_utf8_lossy(&second.run("doctor").stdout).contains("a cluster of two"));
+    let third = Machine::new();
+    let joined = third.set_up(&format!("join {token} --region ap-northeast"));
+    assert!(String::from_utf8_lossy(&joined.stderr).contains("the proxy is left off") && joined.status.success());
 }

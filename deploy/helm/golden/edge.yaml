@@ -1,4 +1,19 @@
 ---
+# Source: isochrone/templates/disruptionbudget.yaml
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: isochrone-daemons
+  labels:
+    app.kubernetes.io/name: isochrone
+    app.kubernetes.io/instance: "edge"
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: isochrone
+      app.kubernetes.io/part-of: "isochrone"
+---
 # Source: isochrone/templates/configmap.yaml
 apiVersion: v1
 kind: ConfigMap
@@ -128,6 +143,7 @@ spec:
       labels:
         app.kubernetes.io/name: isochrone
         app.kubernetes.io/instance: "edge"
+        app.kubernetes.io/part-of: "isochrone"
       annotations:
         checksum/settings: 842e21dcd4ba463ebf643f1f7f82a5d3a3a0a9175d74c423b1409e69755e4b62
     spec:
@@ -143,6 +159,23 @@ spec:
         seccompProfile: {type: RuntimeDefault}
         sysctls: # the proxy listens on the Service's own port, since Alt-Svc advertises that port to clients
           - {name: net.ipv4.ip_unprivileged_port_start, value: "80"}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels:
+                    app.kubernetes.io/name: isochrone
+                    app.kubernetes.io/part-of: "isochrone"
+            - weight: 50
+              podAffinityTerm:
+                topologyKey: topology.kubernetes.io/zone
+                labelSelector:
+                  matchLabels:
+                    app.kubernetes.io/name: isochrone
+                    app.kubernetes.io/part-of: "isochrone"
       nodeSelector:
         topology.kubernetes.io/zone: eu-west-1a
       containers:

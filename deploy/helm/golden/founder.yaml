@@ -1,4 +1,19 @@
 ---
+# Source: isochrone/templates/disruptionbudget.yaml
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: isochrone-daemons
+  labels:
+    app.kubernetes.io/name: isochrone
+    app.kubernetes.io/instance: "founder"
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: isochrone
+      app.kubernetes.io/part-of: "isochrone"
+---
 # Source: isochrone/templates/configmap.yaml
 apiVersion: v1
 kind: ConfigMap
@@ -83,6 +98,7 @@ spec:
       labels:
         app.kubernetes.io/name: isochrone
         app.kubernetes.io/instance: "founder"
+        app.kubernetes.io/part-of: "isochrone"
       annotations:
         checksum/settings: 2e9215e68f673cf0345373fb5491185711cae731778de408f502c42b3fa3208f
     spec:
@@ -96,6 +112,23 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels:
+                    app.kubernetes.io/name: isochrone
+                    app.kubernetes.io/part-of: "isochrone"
+            - weight: 50
+              podAffinityTerm:
+                topologyKey: topology.kubernetes.io/zone
+                labelSelector:
+                  matchLabels:
+                    app.kubernetes.io/name: isochrone
+                    app.kubernetes.io/part-of: "isochrone"
       containers:
         - name: isochrone
           image: "registry.example/isochrone:0.1.0"

@@ -33,11 +33,13 @@ http:
   tlsSecret: ""
   service: {type: ClusterIP, annotations: {}}
 
-# The caching proxy, on port 80 of its Service, and on 443 with a tlsSecret.
+# The caching proxy, on port 80 of its Service, and on 443 with a tlsSecret or with ACME.
 proxy:
   enabled: false
   tlsSecret: ""
-  # With a tlsSecret: false closes port 80. While it is open, sites are served over plain HTTP unless a rule redirects to HTTPS.
+  # Serves HTTPS with certificates from ACME, for the sites that have `acme = true` in the cluster file.
+  acme: false
+  # With HTTPS: false closes port 80. While it is open, sites are served over plain HTTP unless a rule redirects to HTTPS.
   plainHttp: true
   service: {type: LoadBalancer, annotations: {}}
 
@@ -59,6 +61,10 @@ resources:
   requests: {cpu: 500m, memory: 1536Mi}
 nodeSelector: {}
 tolerations: []
+# Replaces the default, which prefers a node and a zone that have no other daemon of the cluster.
+affinity: {}
+# Whether a node drain may evict only one of the cluster's daemons in this namespace at a time.
+disruptionBudget: true
 
 # For the Prometheus Operator.
 serviceMonitor: {enabled: false, labels: {}}

@@ -35,3 +35,9 @@ variable "public_url" {
   type        = string
   default     = ""
 }
+
+variable "sites" {
+  description = "Host names that get a latency record for this daemon, each with the id of its hosted zone. One daemon of each AWS region may have them."
+  type        = map(string)
+  default     = {}
+}

@@ -2,6 +2,7 @@
 
 mock_provider "aws" {
   mock_resource "aws_eip" { defaults = { public_ip = "192.0.2.1" } }
+  mock_data "aws_region" { defaults = { region = "us-east-1" } }
 }
 
 mock_provider "google" {
@@ -42,5 +43,34 @@ run "three_machines_that_name_each_other_are_made_in_one_apply" {
   assert {
     condition     = output.addresses == { us-east = "192.0.2.1", eu-west = "192.0.2.2", ap-northeast = "192.0.2.3" }
     error_message = "A module does not give its fixed address."
+  }
+}
+
+run "a_site_gets_a_latency_record_with_a_health_check" {
+  module {
+    source = "../aws"
+  }
+  variables {
+    name   = "isochrone-us-east"
+    region = "us-east"
+    cluster = {
+      peers              = ["192.0.2.1"]
+      package_url        = "https://packages.example/isochrone.deb"
+      package_sha256     = "0000000000000000000000000000000000000000000000000000000000000000"
+      admin_token_sha256 = "0000000000000000000000000000000000000000000000000000000000000000"
+      ssh_public_key     = "ssh-ed25519 AAAA"
+      operator_cidrs     = ["198.51.100.0/24"]
+      visitor_cidrs      = ["0.0.0.0/0"]
+    }
+    subnet_id = "subnet-0"
+    sites     = { "shop.example" = "Z0" }
+  }
+  assert {
+    condition     = aws_route53_record.site["shop.example"].health_check_id == aws_route53_health_check.site["shop.example"].id
+    error_message = "The record does not follow its health check."
+  }
+  assert {
+    condition     = one(aws_route53_record.site["shop.example"].latency_routing_policy).region == "us-east-1"
+    error_message = "The record is not for the machine's region."
   }
 }

@@ -32,6 +32,7 @@ variable "cluster" {
     operator_cidrs     = list(string)
     client_cidrs       = optional(list(string), [])
     visitor_cidrs      = optional(list(string), [])
+    redis_cidrs        = optional(list(string), [])
     settings           = optional(string, "")
   })
 
@@ -44,7 +45,7 @@ variable "cluster" {
     error_message = "package_sha256 and admin_token_sha256 must be 64 hexadecimal digits each."
   }
   validation {
-    condition     = alltrue([for cidr in concat(var.cluster.operator_cidrs, var.cluster.client_cidrs, var.cluster.visitor_cidrs) : can(cidrnetmask(cidr))])
+    condition     = alltrue([for cidr in concat(var.cluster.operator_cidrs, var.cluster.client_cidrs, var.cluster.visitor_cidrs, var.cluster.redis_cidrs) : can(cidrnetmask(cidr))])
     error_message = "Ranges must be IPv4, such as 198.51.100.0/24."
   }
 }
@@ -59,6 +60,7 @@ locals {
     proxy-http  = { priority = 150, protocol = "tcp", port = 80, from = var.cluster.visitor_cidrs }
     proxy-https = { priority = 160, protocol = "tcp", port = 443, from = var.cluster.visitor_cidrs }
     proxy-quic  = { priority = 170, protocol = "udp", port = 443, from = var.cluster.visitor_cidrs }
+    redis       = { priority = 180, protocol = "tcp", port = 6379, from = var.cluster.redis_cidrs }
   }
 
   node_file = templatefile("${path.module}/isochrone.toml.tftpl", { region = var.region, address = var.address, public_url = var.public_url, cluster = var.cluster })

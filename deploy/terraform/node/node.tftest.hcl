@@ -21,6 +21,24 @@ run "only_peers_and_operators_get_in_by_default" {
   }
 }
 
+run "redis_clients_get_their_port" {
+  variables {
+    cluster = {
+      peers              = ["192.0.2.1"]
+      package_url        = "https://packages.example/isochrone.deb"
+      package_sha256     = "0000000000000000000000000000000000000000000000000000000000000000"
+      admin_token_sha256 = "0000000000000000000000000000000000000000000000000000000000000000"
+      ssh_public_key     = "ssh-ed25519 AAAA"
+      operator_cidrs     = ["198.51.100.0/24"]
+      redis_cidrs        = ["10.0.0.0/8"]
+    }
+  }
+  assert {
+    condition     = output.rules.redis.port == 6379 && join(",", output.rules.redis.from) == "10.0.0.0/8"
+    error_message = "redis_cidrs opens no port."
+  }
+}
+
 # The Rust tests read the golden file as the daemon does.
 run "the_node_file_is_the_golden_one" {
   assert {

@@ -88,8 +88,10 @@ fn the_unit_matches_the_daemons_behaviour() {
     let unit = read(UNIT);
     let expected = [
         ("Type", "notify"),
-        ("ExecStart", "/usr/bin/isochrone serve --config /etc/isochrone/isochrone.toml"),
-        ("ExecReload", "/bin/kill -HUP $MAINPID"),
+        ("ExecStart", "/usr/bin/isochrone serve --supervise --config /etc/isochrone/isochrone.toml"),
+        ("RestartKillSignal", "SIGINT"),
+        ("KillMode", "process"),
+        ("NonBlocking", "yes"),
         ("WatchdogSec", "30s"),
         ("Restart", "on-failure"),
         ("User", "isochrone"),
@@ -130,8 +132,8 @@ fn the_examples_directories_are_writable_in_the_unit_the_image_and_the_chart() {
 #[test]
 fn the_socket_unit_and_the_chart_open_http_https_and_http3() {
     let unit = read("deploy/systemd/isochrone.socket");
-    assert_eq!(unit_values(&unit, "ListenStream"), ["0.0.0.0:443", "0.0.0.0:80"]);
-    assert_eq!(unit_values(&unit, "ListenDatagram"), ["0.0.0.0:443"]);
+    assert_eq!(unit_values(&unit, "ListenStream"), ["0.0.0.0:443", "0.0.0.0:80", "[::]:443", "[::]:80"]);
+    assert_eq!(unit_values(&unit, "ListenDatagram"), ["0.0.0.0:443", "[::]:443"]);
     let render = read("deploy/helm/golden/edge.yaml");
     for expected in ["port: 80}", "port: 443}", "port: 443, protocol: UDP}", "--set=proxy.plain_listen=0.0.0.0:80"] {
         assert!(render.contains(expected), "{expected}");

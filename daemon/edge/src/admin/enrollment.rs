@@ -93,6 +93,14 @@ pub trait EnrollmentOperator: Send + Sync {
     fn enroll(&self, request: EnrollRequest) -> BoxFuture<'_, Result<Enrollment, EnrollError>>;
 }
 
+fn enroll_problem(error: EnrollError) -> ApiProblem {
+    if let EnrollError::Refused(refusal) = error {
+        return refusal.into();
+    }
+    refused("forbidden");
+    Kind::Forbidden.because(error.to_string())
+}
+
 impl Admin {
     /// `/v1/admin/join-token`.
     pub(super) async fn join_token<B: RequestBody>(&self, parts: &request::Parts, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
@@ -114,18 +122,16 @@ impl Admin {
     ) -> Result<Response<ResponseBody>, ApiProblem> {
         let request: EnrollRequest = self.small_json(parts, body).await?;
         let detail = format!("a certificate for a daemon in {}", request.region);
-        match self.enrollment()?.enroll(request).await {
-            Ok(enrollment) => {
-                // Not earlier, or anyone could fill the log. A client that has disconnected gets no certificate.
-                audit.begin("member.enroll", Some(detail));
-                json(&enrollment)
-            }
-            Err(EnrollError::Refused(refusal)) => Err(refusal.into()),
-            Err(error) => {
-                refused("forbidden");
-                Err(Kind::Forbidden.because(error.to_string()))
-            }
-        }
+        let enrollment = self.enrollment()?.enroll(request).await.map_err(enroll_problem)?;
+        // Not earlier, or anyone could fill the log. A client that has disconnected gets no certificate.
+        audit.begin("member.enroll", Some(detail));
+        json(&enrollment)
+    }
+
+    /// `/v1/join/prepare`.
+    pub(super) async fn prepare_join<B: RequestBody>(&self, parts: &request::Parts, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
+        let document = self.document_within(&REQUEST, parts, body).await?;
+        json(&self.0.survey.survey()?.prepare_join(&document.bytes).await.map_err(enroll_problem)?)
     }
 
     fn enrollment(&self) -> Result<&dyn EnrollmentOperator, OperatorRefusal> {

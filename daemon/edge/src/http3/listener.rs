@@ -9,7 +9,7 @@ use std::time::Duration;
 use h3::error::Code;
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{Endpoint, EndpointConfig, IdleTimeout, Incoming, ServerConfig, TokioRuntime, TransportConfig, VarInt};
-use socket2::{Domain, Protocol, SockRef, Socket, Type};
+use socket2::SockRef;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use super::connection::{self, Http3Phase, Http3Shared};
 use super::handler::{Http3Handler, TlsProvider};
 use super::request::SEND_WINDOW_BYTES;
+use super::shared_socket::SharedUdpSocket;
 use crate::{ConnectionMeter, Drained, EdgeLimits, ListenError, Tls, refused};
 
 /// The number of concurrent handshakes without address validation. Beyond it, a client must first echo a Retry token (RFC 9000 section
@@ -71,10 +72,7 @@ impl Http3Listener {
     /// # Errors
     /// [`ListenError`] if the UDP address cannot be bound. Nothing is left open.
     pub fn start<T: TlsProvider>(options: Http3Options<T>, handler: impl Http3Handler) -> Result<Self, ListenError> {
-        let socket = listen(options.address).map_err(|reason| match reason.kind() {
-            io::ErrorKind::AddrInUse => ListenError::InUse(options.address),
-            _ => ListenError::Bind { address: options.address, reason },
-        })?;
+        let socket = bind_udp(options.address)?;
         Self::start_on(socket, options, handler)
     }
 
@@ -83,9 +81,23 @@ impl Http3Listener {
     /// # Errors
     /// [`ListenError`] if the socket cannot be used.
     pub fn start_on<T: TlsProvider>(socket: UdpSocket, options: Http3Options<T>, handler: impl Http3Handler) -> Result<Self, ListenError> {
+        Self::start_shared(SharedUdpSocket::new(socket, None), options, handler)
+    }
+
+    /// Starts to listen on a socket that other processes may serve too.
+    ///
+    /// # Errors
+    /// [`ListenError`] if the socket cannot be used.
+    #[doc(hidden)]
+    pub fn start_shared<T: TlsProvider>(
+        shared_socket: SharedUdpSocket,
+        options: Http3Options<T>,
+        handler: impl Http3Handler,
+    ) -> Result<Self, ListenError> {
+        let socket = shared_socket.socket();
         let bind = |reason: io::Error| ListenError::Bind { address: options.address, reason };
-        let _ = SockRef::from(&socket).set_recv_buffer_size(SOCKET_BYTES);
-        let _ = SockRef::from(&socket).set_send_buffer_size(SOCKET_BYTES);
+        let _ = SockRef::from(socket).set_recv_buffer_size(SOCKET_BYTES);
+        let _ = SockRef::from(socket).set_send_buffer_size(SOCKET_BYTES);
         socket.set_nonblocking(true).map_err(bind)?;
         let address = socket.local_addr().map_err(bind)?;
         let transport = transport(&options.limits, handler.upload_window_bytes());
@@ -112,8 +124,14 @@ impl Http3Listener {
         let body = move || {
             runtime.block_on(async move {
                 let config = acceptor.certificate.base.clone();
-                match Endpoint::new(EndpointConfig::default(), Some(config), socket, Arc::new(TokioRuntime)) {
-                    Ok(endpoint) => acceptor.run(endpoint).await,
+                let has_predecessor = shared_socket.has_predecessor();
+                let mut _forwarding = None;
+                match open_endpoint(shared_socket, config) {
+                    Ok(endpoint) => {
+                        // Its packets are forwarded for as long as the endpoint exists.
+                        _forwarding = has_predecessor.then(|| endpoint.clone());
+                        acceptor.run(endpoint).await;
+                    }
                     Err(error) => tracing::error!(%error, "cannot use the HTTP/3 socket"),
                 }
                 while phase.changed().await.is_ok() {}
@@ -149,10 +167,22 @@ impl Http3Listener {
     }
 }
 
-fn listen(address: SocketAddr) -> io::Result<UdpSocket> {
-    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
-    socket.bind(&address.into())?;
-    Ok(socket.into())
+/// Binds a UDP socket for HTTP/3.
+///
+/// # Errors
+/// [`ListenError`] if the address cannot be bound.
+pub fn bind_udp(address: SocketAddr) -> Result<UdpSocket, ListenError> {
+    UdpSocket::bind(address).map_err(|reason| match reason.kind() {
+        io::ErrorKind::AddrInUse => ListenError::InUse(address),
+        _ => ListenError::Bind { address, reason },
+    })
+}
+
+fn open_endpoint(socket: SharedUdpSocket, server: ServerConfig) -> io::Result<Endpoint> {
+    let (socket, ids) = socket.open()?;
+    let mut config = EndpointConfig::default();
+    config.cid_generator(move || Box::new(ids));
+    Endpoint::new_with_abstract_socket(config, Some(server), socket, Arc::new(TokioRuntime))
 }
 
 /// The current certificate, as a quinn configuration.

@@ -23,6 +23,7 @@ pub mod fuzz;
 mod handler;
 mod listener;
 mod request;
+mod shared_socket;
 mod transport;
 
 #[allow(deprecated)]
@@ -30,3 +31,10 @@ pub use crate::deprecated::{AnswerBody, AnswerError, Http3Answerer, InterimAnswe
 pub use handler::{Http3Body, Http3BodyError, Http3Handler, InterimSender, Peer, TlsProvider};
 pub use listener::{Http3Listener, Http3Options};
 pub use request::{Broken, Upload};
+
+/// Plumbing for the daemon. Unsupported.
+#[doc(hidden)]
+pub mod internal {
+    pub use super::listener::bind_udp;
+    pub use super::shared_socket::SharedUdpSocket;
+}

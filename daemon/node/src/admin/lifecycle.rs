@@ -56,6 +56,17 @@ impl LifecycleOperator for Node {
     }
 }
 
+impl Node {
+    /// Checks a join token's secret, and returns an HTTPS certificate chain for the machine if the cluster has a CA for that (M15).
+    ///
+    /// # Errors
+    /// [`EnrollError`].
+    #[doc(hidden)]
+    pub async fn certify_https(&self, secret: &str, names: &[String], public_key: &[u8]) -> Result<Option<String>, EnrollError> {
+        Box::pin(renewal(&self.components.membership).certify_https(secret, names, public_key)).await
+    }
+}
+
 impl EnrollmentOperator for Node {
     fn set_join_token(&self, token: NewJoinToken) -> BoxFuture<'_, Result<JoinTarget, OperatorRefusal>> {
         Box::pin(renewal(&self.components.membership).set_join_token(token))

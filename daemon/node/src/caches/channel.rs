@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use isochrone_edge::caches::{CacheHook, PeerChannel};
-use isochrone_gossip::Channel;
+use isochrone_gossip::{Channel, ChannelReceiver, ChannelSender};
 
 pub(super) struct MeshChannel(pub(super) Channel);
 
@@ -18,6 +18,38 @@ impl PeerChannel for MeshChannel {
 
     fn finish(&mut self) {
         self.0.finish();
+    }
+
+    fn split(self: Box<Self>) -> Option<[Box<dyn PeerChannel>; 2]> {
+        let (sender, receiver) = self.0.split();
+        Some([Box::new(ChannelHalf::Sending(sender)), Box::new(ChannelHalf::Receiving(receiver))])
+    }
+}
+
+enum ChannelHalf {
+    Sending(ChannelSender),
+    Receiving(ChannelReceiver),
+}
+
+impl PeerChannel for ChannelHalf {
+    fn send(&mut self, frame: Bytes) -> BoxFuture<'_, Option<()>> {
+        Box::pin(async {
+            let Self::Sending(sender) = self else { return None };
+            sender.send(frame).await.ok()
+        })
+    }
+
+    fn receive(&mut self) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(async {
+            let Self::Receiving(receiver) = self else { return None };
+            receiver.recv().await.ok()?
+        })
+    }
+
+    fn finish(&mut self) {
+        if let Self::Sending(sender) = self {
+            sender.finish();
+        }
     }
 }
 

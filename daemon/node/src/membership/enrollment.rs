@@ -58,15 +58,32 @@ impl<R: Registers> RenewalContext<'_, R> {
     }
 
     pub(crate) async fn enroll(self, request: EnrollRequest) -> Result<Enrollment, EnrollError> {
+        self.check_join_token(&request.secret).await?;
+        Ok(self.issue(request).await?)
+    }
+
+    /// Returns an HTTPS certificate chain for a machine that joins. `None` if renewal was delegated by an earlier release.
+    pub(crate) async fn certify_https(self, secret: &str, names: &[String], public_key: &[u8]) -> Result<Option<String>, EnrollError> {
+        self.check_join_token(secret).await?;
+        let (issuer, seal) = self.signer().await?;
+        let chain = issuer.sign_https(&seal, names, public_key, self.registers.now());
+        let chain = chain.map_err(|error| OperatorRefusal::Invalid(error.to_string()))?;
+        if chain.is_some() {
+            tracing::info!(?names, "issued a certificate for HTTPS in exchange for the join token");
+        }
+        Ok(chain)
+    }
+
+    async fn check_join_token(&self, secret: &str) -> Result<(), EnrollError> {
         let stored = self.read_secret(JOIN_TOKEN).await.map_err(OperatorRefusal::from)?;
         let stored = stored.and_then(|bytes| serde_json::from_slice::<StoredJoinToken>(&bytes).ok());
         // Hashes are compared, so the time that it takes reveals nothing about the secret.
-        let presented = STANDARD.encode(Token::hash(&request.secret));
+        let presented = STANDARD.encode(Token::hash(secret));
         let token = stored.filter(|token| token.sha256 == presented).ok_or(EnrollError::UnknownToken)?;
         if self.now_seconds() >= token.expires_at {
             return Err(EnrollError::Expired);
         }
-        Ok(self.issue(request).await?)
+        Ok(())
     }
 
     async fn issue(&self, request: EnrollRequest) -> Result<Enrollment, OperatorRefusal> {

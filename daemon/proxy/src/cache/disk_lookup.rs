@@ -104,6 +104,13 @@ impl Cache {
         }
     }
 
+    /// Writes what is queued, and leaves the disk tier to another process. Reads still work. Blocks.
+    pub(crate) fn close_disk(&self) {
+        if let Some(disk) = &self.disk {
+            disk.close();
+        }
+    }
+
     /// Reads the current content of a hash, and passes it to `accept` under the lock of that hash.
     async fn read_disk<T>(&self, hash: u128, format: WantedFormat, accept: impl FnOnce(&DiskTier, DiskContent) -> Option<T>) -> Option<T> {
         let disk = self.disk.as_ref()?;

@@ -428,7 +428,7 @@ impl Cache {
     }
 
     /// Replaces an entry in memory and on disk. The caller holds its lock. Where the new entry is refused, the old one is removed.
-    fn put(&self, key: &CacheKey, variants: Vec<Arc<PackedObject>>, others: OtherVariants) -> Result<(), NotStored> {
+    pub(super) fn put(&self, key: &CacheKey, variants: Vec<Arc<PackedObject>>, others: OtherVariants) -> Result<(), NotStored> {
         let Some(entry) = PackedEntry::new(variants) else {
             self.remove(key.hash);
             return Ok(());

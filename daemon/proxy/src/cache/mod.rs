@@ -28,6 +28,7 @@ mod stored_body;
 mod tags;
 #[cfg(test)]
 mod tests;
+mod transfer;
 mod weight;
 
 #[allow(deprecated)]
@@ -53,3 +54,4 @@ pub use stats::{EVICTION_AGES, Evictions};
 pub use stored_body::{BodyWriter, Content, EncodedBody, PIECE_BYTES_MAX, StoredBody};
 pub(crate) use tags::{TAG_BYTES_MAX, TAGS_MAX, has_too_many_tags, joined_tags};
 pub use tags::{Tag, take_tags, typo3_tag};
+pub(crate) use transfer::{ENTRY_BYTES_MAX, TransferRecord};

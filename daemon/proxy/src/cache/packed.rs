@@ -105,6 +105,11 @@ impl ObjectRecord {
         self.checked = self.checked.min(epoch);
         self.epoch = self.epoch.min(epoch);
     }
+
+    /// The record in a process whose purges up to `epoch` are known not to match it.
+    pub(super) fn checked_at(self, epoch: PurgeEpoch) -> Self {
+        Self { epoch, checked: epoch, ..self }
+    }
 }
 
 /// The sections of `text`, in order. A short body follows them.

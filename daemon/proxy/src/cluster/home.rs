@@ -6,6 +6,9 @@ use std::time::Duration;
 use super::{CacheCluster, CacheMember, PeerCache, SyncState};
 use crate::rendezvous::score;
 
+/// The most regions that are asked about an origin that this daemon cannot reach.
+const REGIONS_MAX: usize = 6;
+
 impl CacheCluster {
     /// The home daemon of a cache key: the highest-ranked daemon in this region. That daemon in turn uses
     /// the highest-ranked one in the cluster, if the round trip to it is below `reach`. `None` means that this daemon fetches from the
@@ -31,6 +34,20 @@ impl CacheCluster {
     pub(crate) fn has_homes(&self, reach: Duration) -> bool {
         let state = self.state();
         state.caches().any(|other| self.is_responsive(&state, other) && self.is_within(&other.member, reach))
+    }
+
+    /// Up to `count` responsive caches of each of the nearest regions, nearest first.
+    pub(crate) fn nearest_of_each_region(&self, count: usize) -> Vec<CacheMember> {
+        let state = self.state();
+        let mut all: Vec<_> = state.caches().filter(|other| self.is_responsive(&state, other)).map(|other| &other.member).collect();
+        all.sort_by_key(|member| member.round_trip.unwrap_or(Duration::MAX));
+        let mut nearest: Vec<CacheMember> = Vec::new();
+        for member in all {
+            if nearest.len() < count * REGIONS_MAX && nearest.iter().filter(|chosen| chosen.region == member.region).count() < count {
+                nearest.push(member.clone());
+            }
+        }
+        nearest
     }
 
     fn is_within(&self, other: &CacheMember, reach: Duration) -> bool {

@@ -42,6 +42,7 @@ mod sync;
 #[cfg(test)]
 mod tests;
 mod topology;
+pub(crate) mod tunnel;
 pub(crate) mod wire;
 
 use std::collections::BTreeMap;
@@ -59,7 +60,7 @@ use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::time::{Instant, timeout_at};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::cache::Cache;
+use crate::cache::{Cache, PurgeEpoch};
 use crate::planted::PlantedBug;
 use journal::{JournalCursor, PurgeJournal, PurgeVector};
 use receipt::PurgeEvent;
@@ -77,6 +78,11 @@ pub(crate) struct CacheCluster {
     /// Concurrency limits for misses sent to other daemons, and for misses received from them.
     pub(crate) fills_out: Arc<Semaphore>,
     pub(crate) fills_in: Semaphore,
+    /// The same for tunnels.
+    tunnels_out: Arc<Semaphore>,
+    pub(crate) tunnels_in: Semaphore,
+    /// The epoch of the purges that the previous run had applied.
+    pub(crate) start_epoch: PurgeEpoch,
     store: StoreId,
     /// The number of the first purge that this process accepts.
     first_number: u64,
@@ -173,8 +179,11 @@ impl CacheCluster {
             me: parts.me,
             fills_out: Arc::new(Semaphore::new(parts.options.fills)),
             fills_in: Semaphore::new(parts.options.fills),
+            tunnels_out: Arc::new(Semaphore::new(parts.options.fills)),
+            tunnels_in: Semaphore::new(parts.options.fills),
             options: parts.options,
             peers: parts.peers,
+            start_epoch: cache.epoch(),
             store: parts.store,
             first_number: parts.incarnation.0 << 40,
             cache,

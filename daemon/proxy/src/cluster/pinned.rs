@@ -2,7 +2,7 @@
 
 use isochrone_pins::MessagePins;
 
-use super::wire::{CacheCall, CatchUp, FlushReport, HomeEvent, HomeHead, HomeRequest, SyncResponse};
+use super::wire::{CacheCall, CatchUp, FlushReport, HomeEvent, HomeHead, HomeRequest, SyncResponse, TunnelRequest};
 
 #[test]
 fn m3_messages_between_caches_keep_their_bytes() {
@@ -14,5 +14,6 @@ fn m3_messages_between_caches_keep_their_bytes() {
         .message::<HomeRequest>("home-ask", [])
         .message::<HomeHead>("home-answer", [])
         .message::<HomeEvent>("home-event", [])
+        .message::<TunnelRequest>("tunnel-request", [])
         .check("proxy");
 }

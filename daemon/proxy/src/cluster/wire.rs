@@ -63,6 +63,20 @@ pub(crate) enum CacheCall {
     RelayedPush(Vec<Arc<PurgeEntry>>),
     /// Passes a call on to the caches of a region. The response is a list of [`RelayedResponse`]s.
     Relay(RelayRequest),
+    /// Asks whether the daemon can serve the site of this host. The response is a `bool`.
+    SiteHealth { host: String },
+}
+
+/// Starts the first frame of a tunnel. It is no valid number, so an earlier release drops the channel.
+pub(crate) const TUNNEL_PREFIX: [u8; 11] = [0xff; 11];
+
+/// Follows [`TUNNEL_PREFIX`]. The response is the address that was connected to, as a `String`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct TunnelRequest {
+    /// The site's name.
+    pub(crate) site: String,
+    /// One of its upstreams.
+    pub(crate) url: String,
 }
 
 /// The response to [`CacheCall::Sync`].

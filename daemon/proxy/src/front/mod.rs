@@ -100,12 +100,21 @@ impl ProxyListener {
     /// # Errors
     /// [`ListenError`] if the address cannot be bound. No socket stays open.
     pub fn start<A: RequestHandler>(options: ProxyListenerOptions, handler: A) -> Result<Self, ListenError> {
-        Self::start_any(options, Box::new(handler))
+        let ProxyListenerOptions { address, threads, inherited, .. } = &options;
+        let sockets = if inherited.is_empty() { Sockets::bind(*address, *threads)? } else { Sockets::inherit(inherited, *threads)? };
+        Self::start_on(sockets, options, handler)
     }
 
-    fn start_any(options: ProxyListenerOptions, handler: Box<dyn DynHandler>) -> Result<Self, ListenError> {
-        let ProxyListenerOptions { address, threads, inherited, tls, proxy_protocol, limits, wall } = options;
-        let sockets = if inherited.is_empty() { Sockets::bind(address, threads)? } else { Sockets::inherit(&inherited, threads)? };
+    /// Starts listening on these sockets, whatever the options say about the address and threads.
+    ///
+    /// # Errors
+    /// [`ListenError`] if a thread cannot be started.
+    pub fn start_on<A: RequestHandler>(sockets: Sockets, options: ProxyListenerOptions, handler: A) -> Result<Self, ListenError> {
+        Self::start_any(sockets, options, Box::new(handler))
+    }
+
+    fn start_any(sockets: Sockets, options: ProxyListenerOptions, handler: Box<dyn DynHandler>) -> Result<Self, ListenError> {
+        let ProxyListenerOptions { tls, proxy_protocol, limits, wall, .. } = options;
         let alt_svc = SiteAltSvc::default();
         let meter = ConnectionMeter::of("proxy");
         let files = limits.files.clone().map(|options| BodyFiles::new("proxy", options));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::request::Parts;
 use http::{Request, response};
@@ -14,13 +15,15 @@ use super::context::FetchContext;
 use super::home::HomeRoute;
 use super::peers::ChangedUrls;
 use crate::body::{self, RequestBody, ResponseBody};
+use crate::cluster::wire::TunnelRequest;
+use crate::cluster::{PeerChannel, tunnel};
 use crate::message::PreferredUpstream;
-use crate::route::{Origin, RoutedRequest};
-use crate::upstream::{BorrowedRequest, FetchFailure, Fetched, Pool, Sending, Try, UpstreamHealth, Upstreams};
+use crate::route::{Origin, RoutedRequest, Table};
+use crate::upstream::{BorrowedRequest, FetchFailure, Fetched, Pool, PoolSpec, Sending, Try, UpstreamHealth, Upstreams};
 
 /// Sends requests to origins and to home daemons.
 pub(super) struct Fetcher {
-    upstreams: Arc<Upstreams>,
+    pub(super) upstreams: Arc<Upstreams>,
     /// URLs whose home daemon may still have an entry that was invalidated here.
     pub(super) changed: ChangedUrls,
     pub(super) wall: WallClock,
@@ -74,6 +77,27 @@ impl Fetcher {
             return urls.len();
         }
         self.health(origin).iter().filter(|upstream| upstream.is_up).count()
+    }
+
+    /// Whether the site's own upstreams can be used from here, or it has none.
+    pub(super) async fn has_healthy_upstream(&self, origin: &Origin, within: Duration) -> bool {
+        let spec = &origin.backends.of(None).pool;
+        spec.upstreams.is_empty() || self.upstreams.pool_for(spec).has_healthy_upstream(within).await
+    }
+
+    pub(super) async fn has_detour(&self, origin: &Origin, within: Duration) -> bool {
+        self.upstreams.pool_for(&origin.backends.of(None).pool).has_detour(within).await
+    }
+
+    /// Serves another daemon's tunnel. Only the upstreams of this daemon's own sites can be reached that way.
+    pub(super) async fn serve_tunnel(&self, table: Arc<Table>, request: TunnelRequest, channel: Box<dyn PeerChannel>) -> Option<()> {
+        let _permit = self.cluster.get()?.tunnels_in.try_acquire().ok()?;
+        let origin = table.origins().iter().find(|origin| *origin.name == request.site)?;
+        let has_url = |spec: &&PoolSpec| spec.may_detour && spec.upstreams.iter().any(|upstream| upstream.url == request.url);
+        let pool = self.upstreams.pool_for(origin.backends.pools().find(has_url)?);
+        drop(table);
+        let (address, upstream) = pool.connect_for_peer(&request.url).await?;
+        tunnel::serve(channel, address, upstream).await
     }
 
     /// Sends a GET whose response may be stored: to the home daemon if `home` is given and there is one, or else to the origin.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
-use http::header::{AUTHORIZATION, RANGE};
+use http::header::{ACCEPT, AUTHORIZATION, RANGE};
 use http::request::Parts;
 use http::{HeaderMap, Response, StatusCode};
 use http_body_util::BodyExt;
@@ -31,7 +31,7 @@ use super::resume::{Resume, ResumeCause};
 use crate::body::{BodyError, ResponseBody};
 use crate::cache::PIECE_BYTES_MAX;
 use crate::client_info::Interim;
-use crate::cluster::wire::{HomeCopy, HomeEvent, HomeHead, HomeRequest, WireHeaders, decode, encode};
+use crate::cluster::wire::{HomeCopy, HomeEvent, HomeHead, HomeRequest, TUNNEL_PREFIX, WireHeaders, decode, encode};
 use crate::cluster::{CacheCluster, CacheMember, PeerChannel};
 use crate::details;
 use crate::planted::PlantedBug;
@@ -84,7 +84,9 @@ impl Fetcher {
         route: HomeRoute,
     ) -> Option<FetchResult> {
         let (cluster, key, began) = (self.cluster.get()?, context.key(), Instant::now());
-        if head.headers.contains_key(AUTHORIZATION) || self.changed.contains(key.url_hash()) {
+        // An event stream would end when either daemon restarts.
+        let wants_events = head.headers.get(ACCEPT).is_some_and(|accept| accept == "text/event-stream");
+        if head.headers.contains_key(AUTHORIZATION) || wants_events || self.changed.contains(key.url_hash()) {
             return None;
         }
         let home = cluster.home(key.hash, self.reach(context))?;
@@ -187,11 +189,16 @@ impl Interim for RelayedInterims {
 }
 
 impl Proxy {
-    /// Serves another daemon's miss. `None` if that daemon has to go to the origin itself, which the end of the channel tells it.
+    /// Serves another daemon's miss or tunnel. `None` if that daemon has to go to the origin itself, which the end of the channel tells it.
     pub async fn handle_peer_channel(&self, mut channel: Box<dyn PeerChannel>) -> Option<()> {
         let (pipeline, cluster) = (&self.0, self.0.cluster.get()?);
-        let (permit, wait) = (cluster.fills_in.try_acquire().ok()?, cluster.options.home_wait);
-        let (request, details): (HomeRequest, WireHeaders) = decode(&timeout(wait, channel.receive()).await.ok()??)?;
+        let wait = cluster.options.home_wait;
+        let first = timeout(wait, channel.receive()).await.ok()??;
+        if let Some(request) = first.strip_prefix(&TUNNEL_PREFIX) {
+            return Box::pin(pipeline.fetcher.serve_tunnel(self.table(), decode(request)?, channel)).await;
+        }
+        let permit = cluster.fills_in.try_acquire().ok()?;
+        let (request, details): (HomeRequest, WireHeaders) = decode(&first)?;
         let HomeRequest { applied, routed, is_refresh, is_shielded } = request;
         let mut request = pipeline.table.load().take_over(routed)?;
         request.head.extensions = details::from_headers(&details.read()?);

@@ -47,7 +47,9 @@ mod purge;
 mod rate;
 mod reasons;
 mod respond;
+mod restart;
 mod resume;
+mod site_health;
 mod slices;
 mod storage;
 mod store;
@@ -82,6 +84,8 @@ use lifecycle::StartGate;
 use log::Observers;
 use miss::MissHandler;
 use respond::Responder;
+use restart::RestartState;
+use site_health::SiteHealth;
 use slices::Slices;
 use storage::Storage;
 use tail::Tap;
@@ -92,6 +96,8 @@ pub use outcome::{BodyEnd, CacheResult, NoObserver, Observer, Outcome};
 pub(crate) use purge::PURGES_CLOSED;
 pub use purge::PurgeListener;
 pub use reasons::explain_not_stored;
+pub use restart::{CacheHandover, take_over_cache};
+pub use site_health::{DaemonHealth, report_daemon_health};
 pub use tail::TailError;
 pub use why::{Why, WhyNotStored, WhyVariant};
 
@@ -125,6 +131,8 @@ struct Pipeline {
     table: ArcSwap<Table>,
     table_settings: TableSettings,
     start_gate: StartGate,
+    restart: RestartState,
+    site_health: SiteHealth,
     access: Arc<AccessControl>,
     purge_listener: std::sync::OnceLock<PurgeListener>,
     storage: Arc<Storage>,
@@ -155,6 +163,8 @@ impl Proxy {
             table: ArcSwap::from_pointee(Table::with_seed(seed)),
             table_settings: table,
             start_gate: StartGate::default(),
+            restart: RestartState::default(),
+            site_health: SiteHealth::default(),
             access: Arc::new(AccessControl::new(cluster.clone(), Authenticator::new(crate::ServiceClient(upstreams)))),
             purge_listener: std::sync::OnceLock::new(),
             misses: Arc::new(MissHandler::new(storage.clone(), fetcher.clone(), slices.clone(), copies.clone())),

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::context::{ClusterRole, FetchContext};
 use super::{Pipeline, Proxy};
 use crate::client_info::NoInterim;
+use crate::cluster::tunnel::PeerTunnels;
 use crate::cluster::wire::{CacheCall, WireHeaders, WireKey, decode, encode};
 use crate::cluster::{CacheCluster, ClusterParts};
 use crate::route::{CacheKey, RoutedRequest};
@@ -65,6 +66,7 @@ impl Proxy {
         let (pipeline, storage) = (&self.0, &self.0.storage);
         pipeline.cluster.get_or_init(|| {
             let cluster = CacheCluster::start(parts, storage.cache.clone(), storage.wall.clone(), pipeline.background.clone());
+            pipeline.fetcher.upstreams.use_tunnels(Arc::new(PeerTunnels(Arc::downgrade(&cluster))));
             pipeline.background.spawn(pipeline.clone().send_hints(cluster.clone()));
             pipeline.background.spawn(pipeline.clone().poll_denied_sets(cluster.clone()));
             cluster
@@ -90,7 +92,7 @@ impl Proxy {
             CacheCall::Hints { changed, spent } => {
                 for key in changed.into_iter().map(CacheKey::from_wire) {
                     pipeline.fetcher.changed.insert(&key, false);
-                    pipeline.storage.invalidate(&key, self.table().origin_of(&key.host).is_some_and(|origin| origin.has_key_parts));
+                    pipeline.invalidate_hinted(&key);
                 }
                 for (client, cost) in spent {
                     pipeline.access.rates().charge(client, cost, cluster.options.heartbeat);
@@ -100,6 +102,7 @@ impl Proxy {
             CacheCall::Why { url, headers } => self.why_here(&url.parse().ok()?, &headers.read()?).to_string().into(),
             CacheCall::Warm { url } => Box::pin(pipeline.warm(&url.parse().ok()?)).await.to_string().into(),
             CacheCall::Tail { watcher, filter } => pipeline.poll_tail((Some(from), watcher), &filter).await,
+            CacheCall::SiteHealth { host } => Box::pin(pipeline.report_fitness(&host)).await,
             CacheCall::TailEnd { watcher } => {
                 pipeline.observer.tap.unsubscribe((Some(from), watcher));
                 Bytes::new()
@@ -149,15 +152,28 @@ impl Pipeline {
     pub(super) fn invalidate_everywhere(&self, request: &RoutedRequest) {
         if self.cluster.get().is_some() {
             // Daemons of release 0.3.0 remove exactly this key. Later ones use only its URL.
-            self.fetcher.changed.insert(&request.key.legacy(request.names_scheme()), true);
+            self.announce_change(&request.key.legacy(request.names_scheme()));
         }
         self.storage.invalidate(&request.key, request.origin.has_key_parts);
+    }
+
+    /// Queues an invalidation for the other daemons.
+    pub(super) fn announce_change(&self, key: &CacheKey) {
+        self.fetcher.changed.insert(key, true);
+        if let Some(relay) = self.restart.relay() {
+            relay.invalidate(key);
+        }
+    }
+
+    /// Applies an invalidation that another process has reported.
+    pub(super) fn invalidate_hinted(&self, key: &CacheKey) {
+        self.storage.invalidate(key, self.table.load().origin_of(&key.host).is_some_and(|origin| origin.has_key_parts));
     }
 
     /// With each heartbeat, updates the members and sends them invalidations and the use of cluster-wide rate limits.
     async fn send_hints(self: Arc<Self>, cluster: Arc<CacheCluster>) {
         let (lease, mut is_isolated) = (cluster.options.lease, false);
-        loop {
+        while !self.restart.is_retired() {
             sleep(cluster.options.heartbeat).await;
             cluster.adopt_members();
             is_isolated = cluster.report_isolation(is_isolated);

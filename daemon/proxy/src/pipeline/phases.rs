@@ -5,6 +5,7 @@ use std::sync::Arc;
 use http::request::Parts;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Body;
+use isochrone_config::Isolation;
 use isochrone_ident::WallMicros;
 
 use super::access::Decision;
@@ -17,6 +18,7 @@ use super::log::{RequestLog, log_hit};
 use super::lookup::Lookup;
 use super::outcome::CacheResult;
 use super::respond::{Source, refusal};
+use super::site_health::is_health_check;
 use super::{Pipeline, Proxy};
 use crate::body::{RequestBody, ResponseBody};
 use crate::client_info::ClientInfo;
@@ -64,6 +66,9 @@ impl Proxy {
         {
             return refusal;
         }
+        if is_health_check(&head) {
+            return Box::pin(pipeline.serve_health_check(&head)).await;
+        }
         if let Some(form) = self.purge_form(&head, &client_info)
             && let Some(response) = Box::pin(self.serve_purge(form, &head, &client_info)).await
         {
@@ -108,7 +113,7 @@ impl Pipeline {
         let esi = sent.zip(request.esi()).map(|(sent, settings)| {
             Box::new(EsiRequest { sent: *sent, routed: request.clone(), client_info: client_info.clone(), settings })
         });
-        let served = if is_cacheable {
+        let served = if is_cacheable && !self.bypasses_cache(&request) {
             self.storage.choose_encoding(&mut request);
             match self.access.admit_to_cache(&request.origin).await {
                 Ok(admission) => admission.mark(self.serve_cacheable(&FetchContext::for_client(request, client_info.interim)).await),
@@ -121,6 +126,13 @@ impl Pipeline {
             Some(request) => Unassembled::Template(Box::new(Template { request, served, log })),
             None => Unassembled::Response(log.finish(served.0, served.1)),
         }
+    }
+
+    /// Whether a restart keeps this process from using its cache. A site that refuses requests while it may miss purges is served from
+    /// its origin, because the network is not partitioned.
+    fn bypasses_cache(&self, request: &RoutedRequest) -> bool {
+        let would_refuse = || self.access.is_isolated() && request.origin.site.isolation == Isolation::Refuse;
+        self.restart.relay().is_some() && (self.restart.is_retired() || would_refuse())
     }
 
     /// The route and cache key phases, and all the others for a fresh hit.
@@ -165,7 +177,8 @@ impl Pipeline {
     ) -> Option<Hit> {
         let clearance = decision.as_ref().ok().filter(|clearance| !clearance.is_pending)?;
         let is_plain = route.uses_cache && head.is_read() && !head.summary.is_complex && !route.forwards_authorization(head);
-        if !is_plain || route.origin.purge_form(head, || route.client()).is_some() || self.access.is_isolated() {
+        if !is_plain || route.origin.purge_form(head, || route.client()).is_some() || self.access.is_isolated() || self.restart.is_retired()
+        {
             return None;
         }
         if clearance.identities().next().is_none() {

@@ -60,7 +60,15 @@ impl Proxy {
 
     /// Notifies that listener. Call it before waiting for the purge, because the client may disconnect meanwhile.
     pub fn report_purge(&self, actor: String, read_as: &str) {
-        if let Some(listener) = self.0.purge_listener.get().filter(|_| self.accepts_purges()) {
+        if self.accepts_purges() || self.0.restart.relay().is_some() {
+            self.notify_purge_listener(actor, read_as);
+        }
+    }
+
+    pub(super) fn notify_purge_listener(&self, actor: String, read_as: &str) {
+        if let Some(relay) = self.0.restart.relay() {
+            relay.report_purge(actor, read_as);
+        } else if let Some(listener) = self.0.purge_listener.get() {
             listener(actor, read_as);
         }
     }
@@ -95,7 +103,10 @@ impl Proxy {
         self.purge_within(batch, self.0.cluster.get().map_or(Duration::MAX, |cluster| cluster.options.plugin_wait)).await
     }
 
-    async fn purge_within(&self, batch: PurgeBatch, wait: Duration) -> Option<PurgeReceipt> {
+    pub(super) async fn purge_within(&self, batch: PurgeBatch, wait: Duration) -> Option<PurgeReceipt> {
+        if let Some(relay) = self.0.restart.relay() {
+            return relay.purge(batch, wait).await;
+        }
         let Some(cluster) = self.0.cluster.get() else { return Some(self.purge_alone(&batch).await) };
         let mut progress = cluster.purge(batch)?;
         // On a timeout, the receipt shows the progress so far.

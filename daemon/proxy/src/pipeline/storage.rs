@@ -83,7 +83,7 @@ impl Storage {
     /// Stores the response to a request that was sent at that checkpoint.
     pub(super) fn store(&self, context: &FetchContext, object: Object, since: Checkpoint) -> Result<Arc<Object>, NotStored> {
         let key = context.key();
-        let is_invalidated = || self.invalidations.has_since(key.url_hash(), since.invalidations);
+        let is_invalidated = || self.is_invalidated(key, since.invalidations);
         if is_invalidated() {
             return Err(NotStored::Purged);
         }
@@ -98,6 +98,11 @@ impl Storage {
             self.clear_uncacheable(context);
         }
         stored
+    }
+
+    /// Whether a key's URL may have been invalidated after the count was taken.
+    pub(super) fn is_invalidated(&self, key: &CacheKey, since: InvalidationCount) -> bool {
+        self.invalidations.has_since(key.url_hash(), since)
     }
 
     /// Whether a key has an entry in memory or on disk.

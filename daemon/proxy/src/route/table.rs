@@ -175,6 +175,13 @@ impl Table {
         self.sites.hosts.find(name).map(|index| &self.sites.origins[index])
     }
 
+    /// The host name in a `Host` header, and the origin that serves it.
+    pub(crate) fn origin_of_header(&self, value: &[u8]) -> Option<(Box<str>, &Arc<Origin>)> {
+        let name = super::host::RequestHost::parse(value)?.name;
+        let origin = self.origin_of(&name)?;
+        Some((name, origin))
+    }
+
     /// Like `origin_of`, but excludes the catch-all origin.
     pub(super) fn named_origin_of(&self, name: &str) -> Option<&Arc<Origin>> {
         self.sites.hosts.find(name).filter(|index| Some(*index) != self.sites.hosts.any()).map(|index| &self.sites.origins[index])

@@ -181,6 +181,11 @@ impl ServerHealth {
         if self.is_steady.load(Ordering::Relaxed) { 1.0 } else { self.change(|record, limits, now| record.share(limits, now)) }
     }
 
+    /// Whether health checks have marked it down.
+    pub(super) fn is_down(&self) -> bool {
+        self.record().is_down
+    }
+
     /// Why it gets no requests.
     pub(super) fn reason(&self) -> Option<String> {
         self.record().reason.clone()

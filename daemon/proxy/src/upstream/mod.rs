@@ -13,6 +13,7 @@ mod attempt;
 mod balance;
 mod capacity;
 mod connections;
+mod detour;
 mod dial;
 mod dns;
 mod error;
@@ -45,6 +46,7 @@ mod url;
 mod verifier;
 mod wire;
 
+pub(crate) use detour::{Tunnel, Tunnels};
 pub(crate) use fetch::BorrowedRequest;
 pub use fetch::{FetchFailure, Fetched, Sending, Try, UpstreamError, UpstreamHealth};
 pub use memory::MemoryNet;

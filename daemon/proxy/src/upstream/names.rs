@@ -67,22 +67,32 @@ pub(super) struct UpstreamNames {
 impl UpstreamNames {
     /// Refreshes the name until the task is dropped. An IP address or a Unix socket needs no task.
     pub(super) fn start(net: &Arc<dyn Net>, url: &UpstreamUrl, background: &Handle) -> (Arc<Self>, Option<BackgroundTask>) {
-        let names = Arc::new(Self {
-            known: watch::Sender::default(),
-            epoch: AtomicU64::new(0),
-            refresh_requested: Notify::new(),
-            started: Instant::now(),
-        });
         if url.socket.is_some() {
-            names.record(Ok(Vec::new()));
-            return (names, None);
+            return (Self::none(), None);
         }
+        let names = Self::unknown();
         if let Ok(ip) = url.host.parse::<IpAddr>() {
             names.record(Ok(vec![UpstreamEndpoint { address: SocketAddr::new(ip, url.port), priority: 0, weight: 1 }]));
             return (names, None);
         }
         let task = Arc::clone(&names).refresh_loop(Arc::clone(net), url.clone());
         (names, Some(BackgroundTask(background.spawn(task))))
+    }
+
+    /// For an upstream that is not reached by its addresses.
+    pub(super) fn none() -> Arc<Self> {
+        let names = Self::unknown();
+        names.record(Ok(Vec::new()));
+        names
+    }
+
+    fn unknown() -> Arc<Self> {
+        Arc::new(Self {
+            known: watch::Sender::default(),
+            epoch: AtomicU64::new(0),
+            refresh_requested: Notify::new(),
+            started: Instant::now(),
+        })
     }
 
     /// Whether the first lookup has ended.

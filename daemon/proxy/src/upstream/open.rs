@@ -20,16 +20,24 @@ use super::names::{UpstreamEndpoint, UpstreamNames};
 use super::tls::UpstreamTlsFiles;
 use super::url::{UpstreamProtocol, UpstreamUrl};
 use super::wire::UpstreamWire;
-use super::{Io, Net, proxy_protocol, unix_socket};
+use super::{Io, Net, Tunnels, proxy_protocol, unix_socket};
 
 /// How long to wait for new addresses when the old ones are unreachable.
 const RENEWAL_MAX: Duration = Duration::from_secs(1);
+
+/// An upstream that other daemons connect to.
+pub(super) struct TunnelRoute {
+    pub(super) tunnels: Arc<dyn Tunnels>,
+    pub(super) site: String,
+    pub(super) url: String,
+}
 
 /// Everything needed to open connections to one upstream.
 pub(super) struct ConnectionOpener {
     pub(super) net: Arc<dyn Net>,
     pub(super) url: UpstreamUrl,
     pub(super) names: Arc<UpstreamNames>,
+    pub(super) tunnel: Option<TunnelRoute>,
     /// `None` for an upstream without TLS.
     pub(super) tls: Option<Arc<UpstreamTlsFiles>>,
     pub(super) send_proxy: u8,
@@ -80,7 +88,10 @@ impl ConnectionOpener {
     }
 
     /// Connects to one of the upstream's addresses. If all fail, it resolves the name again.
-    async fn reach(&self, connect_timeout: Duration) -> Result<(SocketAddr, Box<dyn Io>), String> {
+    pub(super) async fn reach(&self, connect_timeout: Duration) -> Result<(SocketAddr, Box<dyn Io>), String> {
+        if let Some(route) = &self.tunnel {
+            return route.tunnels.open(&route.site, &route.url).await;
+        }
         if let Some(path) = &self.url.socket {
             // The PROXY header needs a destination in the client's address family.
             let address = (Ipv4Addr::LOCALHOST, self.url.port).into();

@@ -1,5 +1,6 @@
 //! The upstreams of an origin: which one gets a request, and when a request is retried.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,13 +14,15 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::attempt::{Attempt, AttemptError, try_once};
 use super::balance::{UpstreamCandidate, by_key, least};
+use super::detour::Detour;
 use super::error::ExchangeError;
 use super::meter::UpstreamMeter;
 use super::outgoing::OutgoingRequest;
 use super::pinned::ConnectionOwner;
+use super::probe::is_any_reachable;
 use super::retry::{UpstreamRetryBudget, is_retryable_status, may_retry_on_new_connection};
 use super::server::{NoConnection, UpstreamServer};
-use super::{BorrowedRequest, FetchFailure, Fetched, Sending, Try, UpstreamError, UpstreamHealth};
+use super::{BorrowedRequest, FetchFailure, Fetched, Io, Sending, Try, UpstreamError, UpstreamHealth};
 use crate::body::{RequestBody, ResponseBody};
 use crate::message::{PreferredUpstream, SendOnce};
 
@@ -43,6 +46,7 @@ pub struct Pool {
     pub(super) transfer: TransferSpec,
     /// Why configured upstreams were left out.
     pub(super) errors: Vec<String>,
+    pub(super) detour: Option<Box<Detour>>,
     pub(super) budget: UpstreamRetryBudget,
     /// Seeds each random choice, and is incremented by it.
     pub(super) seed: AtomicU64,
@@ -76,6 +80,26 @@ impl Pool {
 
     async fn fetch(&self, outgoing: &OutgoingRequest<'_>) -> Result<Fetched, FetchFailure> {
         self.meter.requests.increment(1);
+        let mut detour = self.detour.as_deref();
+        if let Some(active) = detour.take_if(|detour| detour.is_active())
+            && let Some(result) = Box::pin(active.fetch(self, outgoing)).await
+        {
+            return result;
+        }
+        let result = self.fetch_direct(outgoing).await;
+        if let Err(FetchFailure { error: UpstreamError::Unreachable(_), tries }) = &result
+            && let Some(detour) = detour
+            && outgoing.can_retry()
+            && !self.members.iter().any(|member| is_untried(member, tries) && member.server.health.share() > 0.0)
+            && let Some(result) = Box::pin(detour.fetch(self, outgoing)).await
+        {
+            return result;
+        }
+        result
+    }
+
+    /// Sends a request to this pool's own upstreams.
+    pub(super) async fn fetch_direct(&self, outgoing: &OutgoingRequest<'_>) -> Result<Fetched, FetchFailure> {
         self.budget.earn();
         let mut progress = FetchProgress { tries: Vec::with_capacity(1), renewals: 0, again: None };
         let mut error = None;
@@ -201,6 +225,27 @@ impl Pool {
 
     fn without_upstream(&self) -> String {
         if self.errors.is_empty() { format!("{} has no upstream", self.name) } else { self.errors.join("; ") }
+    }
+
+    /// Whether an upstream that health checks have not marked down accepts a connection in time.
+    pub(crate) async fn has_healthy_upstream(&self, within: Duration) -> bool {
+        let servers = self.members.iter().map(|member| &member.server).filter(|server| !server.health.is_down());
+        is_any_reachable(servers.cloned().collect(), within).await
+    }
+
+    /// Whether requests would take a detour that works.
+    pub(crate) async fn has_detour(&self, within: Duration) -> bool {
+        let Some(detour) = self.detour.as_ref().and_then(|detour| detour.pool()) else { return false };
+        let direct = is_any_reachable(self.members.iter().map(|member| Arc::clone(&member.server)).collect(), within);
+        let (is_direct, is_through_peer) = tokio::join!(biased; direct, detour.has_healthy_upstream(within));
+        !is_direct && is_through_peer
+    }
+
+    /// Connects to an upstream for another daemon, unless health checks have marked it down.
+    pub(crate) async fn connect_for_peer(&self, url: &str) -> Option<(SocketAddr, Box<dyn Io>)> {
+        let server = self.members.iter().map(|member| &member.server).find(|server| *server.url == *url && !server.health.is_down())?;
+        let within = self.transfer.connect_timeout;
+        tokio::time::timeout(within, server.opener.reach(within)).await.ok()?.ok()
     }
 
     /// The health of its upstreams.

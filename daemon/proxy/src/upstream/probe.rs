@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use http::{HeaderValue, Request, header};
 use isochrone_config::HealthSpec;
 use rand::rngs::SmallRng;
@@ -59,4 +60,10 @@ impl HealthProbe {
         let status = response.map_err(|error| error.to_string())?.status();
         if status.is_success() || status.is_redirection() { Ok(()) } else { Err(format!("it responded with {status}")) }
     }
+}
+
+/// Whether one of these upstreams accepts a connection in time.
+pub(super) async fn is_any_reachable(servers: Vec<Arc<UpstreamServer>>, within: Duration) -> bool {
+    let attempts: FuturesUnordered<_> = servers.iter().map(|server| server.opener.reach(within)).collect();
+    timeout(within, attempts.any(|reached| std::future::ready(reached.is_ok()))).await.unwrap_or(false)
 }

@@ -18,11 +18,12 @@ use super::Net;
 use super::balance::SmoothedLatency;
 use super::capacity::UpstreamCapacity;
 use super::connections::UpstreamConnections;
+use super::detour::{Detour, Tunnels};
 use super::health::{HealthLimits, ServerHealth};
 use super::http2::LARGE_WINDOWS;
 use super::meter::UpstreamMeter;
 use super::names::UpstreamNames;
-use super::open::ConnectionOpener;
+use super::open::{ConnectionOpener, TunnelRoute};
 use super::pool::{Pool, PoolMember};
 use super::probe::HealthProbe;
 use super::retry::UpstreamRetryBudget;
@@ -46,6 +47,8 @@ pub(crate) struct PoolSpec {
     pub(crate) health: Option<HealthSpec>,
     /// The `Host` of health checks.
     pub(crate) host: Option<String>,
+    /// Whether other daemons may connect to the upstreams for this one.
+    pub(crate) may_detour: bool,
 }
 
 impl PoolSpec {
@@ -57,6 +60,7 @@ impl PoolSpec {
             transfer: site.transfer.clone(),
             health: site.health.clone(),
             host,
+            may_detour: site.route.shield != Some(false),
         }
     }
 
@@ -97,6 +101,10 @@ pub struct Upstreams {
     /// Held while pools are added or dropped.
     changing: Arc<Mutex<()>>,
     large_windows: Arc<Semaphore>,
+    /// Set if all connections go through other daemons.
+    tunnels: Option<Arc<dyn Tunnels>>,
+    /// The pools that have such connections.
+    detours: Arc<OnceLock<Self>>,
     _sweep: BackgroundTask,
 }
 
@@ -113,8 +121,16 @@ impl Upstreams {
             pools,
             changing,
             large_windows: Arc::new(Semaphore::new(LARGE_WINDOWS)),
+            tunnels: None,
+            detours: Arc::default(),
             _sweep,
         }
+    }
+
+    /// Lets pools take a detour. Only the first call has an effect.
+    pub(crate) fn use_tunnels(&self, tunnels: Arc<dyn Tunnels>) {
+        let detours = Self::new(Arc::clone(&self.net), self.seed.load(Ordering::Relaxed), self.background.clone());
+        let _ = self.detours.set(Self { tunnels: Some(tunnels), ..detours });
     }
 
     /// The pool for this origin. It is cheap enough to call for every request. An unused pool is dropped after some minutes.
@@ -163,6 +179,7 @@ impl Upstreams {
             members,
             transfer: spec.transfer.clone(),
             errors,
+            detour: spec.may_detour.then(|| Box::new(Detour::new(Arc::clone(&self.detours), spec))),
             budget: UpstreamRetryBudget::new(),
             seed: AtomicU64::new(self.next_seed()),
             meter,
@@ -179,13 +196,18 @@ impl Upstreams {
     ) -> Result<Arc<UpstreamServer>, String> {
         let parsed = UpstreamUrl::parse(url)?;
         let transfer = &basis.transfer;
-        let (names, refresh_task) = UpstreamNames::start(&self.net, &parsed, &self.background);
+        let tunnel = self.tunnels.clone().map(|tunnels| TunnelRoute { tunnels, site: basis.name.clone(), url: url.to_owned() });
+        let (names, refresh_task) = match tunnel {
+            Some(_) => (UpstreamNames::none(), None),
+            None => UpstreamNames::start(&self.net, &parsed, &self.background),
+        };
         let tls =
             (parsed.protocol == UpstreamProtocol::Tls).then(|| Arc::clone(tls.get_or_init(|| Arc::new(UpstreamTlsFiles::new(transfer)))));
         let opener = ConnectionOpener {
             net: Arc::clone(&self.net),
             url: parsed,
             names,
+            tunnel,
             tls,
             send_proxy: transfer.send_proxy,
             seed: AtomicU64::new(self.next_seed()),

@@ -57,6 +57,19 @@ pub(super) fn is_pristine(text: &str) -> Result<bool, CommandFailure> {
         && rows(&file, "token").iter().all(|token| name(token) == FIRST_TOKEN))
 }
 
+/// The settings of the cluster file that have secrets, which a backup holds in clear. Tokens and passwords are only hashes.
+pub(super) fn secret_settings(text: &str) -> Vec<&'static str> {
+    fn has_key(value: &Value, key: &str) -> bool {
+        match value {
+            Value::Table(table) => table.iter().any(|(name, value)| name == key || has_key(value, key)),
+            Value::Array(items) => items.iter().any(|item| has_key(item, key)),
+            _ => false,
+        }
+    }
+    let file = Value::Table(table(text).unwrap_or_default());
+    ["signed_url", "eab", "tsig_secret"].into_iter().filter(|key| has_key(&file, key)).collect()
+}
+
 /// Adapts the backup's cluster file to a new cluster. The new cluster's first token is kept, because the restore itself may be using it.
 pub(super) fn adapt_to_new_cluster(saved: &str, active: &str, cluster: &ClusterName) -> Result<String, CommandFailure> {
     let (mut file, mut tokens) = (table(saved)?, rows(&table(active)?, "token").to_vec());

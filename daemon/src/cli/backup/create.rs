@@ -9,7 +9,7 @@ use isochrone_quorum::{SagaId, locks_namespace, sagas_namespace};
 
 use super::args::BackupArgs;
 use super::catalog;
-use super::cluster_file::{modes, select_namespaces};
+use super::cluster_file::{modes, secret_settings, select_namespaces};
 use super::daemon::{BackupDaemon, LeasedSnapshot, eventual_source, join_step, lag_cause};
 use super::identity::{ClusterIdentity, LiveCluster};
 use super::layers::{self, LayerWriter};
@@ -78,6 +78,10 @@ pub(super) async fn create(args: &BackupArgs, format: OutputFormat) -> Result<()
     manifest.write(location).await?;
     lock.release().await;
     show(format, &manifest.summary(), |summary| summary_text("made", summary))?;
+    let secrets = secret_settings(&manifest.cluster_file);
+    if !secrets.is_empty() {
+        tell(&format!("warning: the backup holds the secrets of {} in clear; restrict who can read it", secrets.join(", ")));
+    }
     let record = BackupRecord { at, stale_after: args.stale_after, is_partial: !manifest.only.is_empty() };
     if cluster.history.is_some()
         && let Err(failure) = join_step::<()>(daemon.spawn_step(BackupStep::RecordBackup(record))).await

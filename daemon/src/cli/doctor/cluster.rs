@@ -62,6 +62,20 @@ pub(super) fn views(cluster: &ExaminedCluster) -> CheckOutcome {
     outcome
 }
 
+pub(super) fn size(cluster: &ExaminedCluster) -> CheckOutcome {
+    let members = cluster.0.len();
+    let mut outcome = CheckOutcome::new("size", Some(format!("members: {members}")));
+    if members != 2 {
+        return outcome;
+    }
+    for daemon in &cluster.0 {
+        let description = "a cluster of two has no majority while either member is down".to_owned();
+        let advice = "Add a third member, in a third region if you can. Until then, losing one stops strong keys, locks and changes.";
+        outcome.add(Warning, &cluster.name(&daemon.node), description, advice);
+    }
+    outcome
+}
+
 pub(super) fn seeds(cluster: &ExaminedCluster) -> CheckOutcome {
     let mut outcome = CheckOutcome::new("seeds", (cluster.0.len() > 1).then(|| "no daemon reports missing seeds".to_owned()));
     for (name, _) in cluster.reports().filter(|(_, report)| report.lacks_seeds) {

@@ -79,6 +79,7 @@ fn run_checks(examined: &ExaminedCluster, now: WallMicros) -> Vec<CheckOutcome> 
     vec![
         cluster::daemons(examined),
         cluster::views(examined),
+        cluster::size(examined),
         cluster::seeds(examined),
         cluster::certificates(examined, now),
         cluster::site_certificates(examined),

@@ -59,6 +59,12 @@ pub(crate) struct InitArgs {
     /// The cluster's name, part of every certificate.
     #[arg(long, default_value = "isochrone")]
     pub(super) cluster: ClusterName,
+    /// Serve sites on ports 80 and 443, with certificates from ACME. Machines that join do the same.
+    #[arg(long)]
+    pub(super) proxy: bool,
+    /// Serve Redis clients on port 6379, with TLS. Machines that join do the same.
+    #[arg(long)]
+    pub(super) redis: bool,
     /// How long the join token is valid, at most 30d.
     #[arg(long, default_value = "1h", value_parser = units::duration)]
     pub(super) token_ttl: Duration,
@@ -70,6 +76,9 @@ pub(crate) struct JoinArgs {
     /// The join token, or - to read it from stdin. Other users of this machine can see a command line.
     #[arg(env = "ISOCHRONE_JOIN_TOKEN", hide_env_values = true)]
     pub(super) token: String,
+    /// Do not copy the proxy's and the Redis listener's settings from the member that made the token.
+    #[arg(long)]
+    pub(super) no_listeners: bool,
     #[command(flatten)]
     pub(super) machine: MachineArgs,
 }

@@ -59,6 +59,10 @@ pub(super) async fn bootstrap(machine: &mut Machine<'_>, token_ttl: Duration) ->
 fn spawn(machine: &Machine<'_>, log: &fs::File) -> std::io::Result<Child> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["serve", "--bootstrap", "--exit-with-stdin", "--config"]).arg(machine.file(NODE_FILE));
+    // This run gets no sockets from systemd, so it could not bind ports 80 and 443.
+    if machine.listeners.proxy.is_some() {
+        command.args(["--set", "proxy.listen=127.0.0.1:0", "--set", "proxy.plain_listen=127.0.0.2:0"]);
+    }
     command.env_clear().current_dir("/").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log.try_clone()?).kill_on_drop(true);
     if let Some(ServiceAccount { uid, gid }) = machine.account {
         command.uid(uid).gid(gid);

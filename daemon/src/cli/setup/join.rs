@@ -1,20 +1,24 @@
 //! `isochrone join`.
 
 use std::io::{BufRead, Read};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::Method;
 use isochrone_edge::{EnrollRequest, Enrollment};
-use isochrone_gossip::certs::CertificatePem;
+use isochrone_gossip::certs::{CA_VALIDITY, CertificatePem, IssueError, create_ca_for_clients, issue_server, new_server_key};
 use isochrone_gossip::{Credentials, PeerIdentity, RenewalKey, WallClock};
 use isochrone_ident::Region;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::args::JoinArgs;
 use super::machine::{Machine, REQUEST_TIMEOUT};
 use super::pinned_tls;
+use super::reachability::{check_inbound, check_outbound};
 use super::service::Startup;
 use super::token::{JoinToken, decode_ca};
 use crate::cli::args::{DaemonAccess, OutputFormat};
@@ -22,8 +26,9 @@ use crate::cli::bearer::BearerSource;
 use crate::cli::certs::{issue_failure, pem_section};
 use crate::cli::client::{ApiRequest, DaemonClient, RequestPayload, RetryPatience};
 use crate::cli::failure::{CommandFailure, ExitReason};
-use crate::cli::output::show;
+use crate::cli::output::{show, tell};
 use crate::cli::wall_now;
+use crate::survey::join::JoinRequest;
 
 /// A retry is harmless: the cluster stores nothing about a certificate that it issues.
 const RETRIES: RetryPatience = RetryPatience::of(7);
@@ -37,11 +42,18 @@ const TOKEN_BYTES_MAX: u64 = 1024;
 pub(crate) async fn join(args: &JoinArgs, format: OutputFormat) -> Result<(), CommandFailure> {
     let token = read_token(&args.token)?;
     let mut machine = Machine::prepare(&args.machine, Some(&token.server))?;
+    let address = machine.peer_address();
+    let listen = SocketAddr::new(machine.listen, args.machine.peer_port);
+    let (https_key, public_key) = new_server_key().map_err(|error| issue_failure(&error))?;
+    let names = machine.https_names();
+    let request =
+        JoinRequest { secret: token.secret.clone(), peer_address: address.clone(), names, public_key: STANDARD.encode(&public_key) };
+    let plan = check_inbound(listen, &address, post(&token, "/v1/join/prepare", &request)).await?;
     let key = RenewalKey::generate().map_err(|error| issue_failure(&error))?;
     let Enrollment { chain, ca, seeds } = enroll(&token, &args.machine.region, &key).await?;
-    let (own, ca) = (key.with_chain(chain), pinned_ca(&token, &ca)?);
+    let own = key.with_chain(chain);
+    let ca = pinned_ca(&token, &ca)?;
     let identity = verify(&own, &ca)?;
-    let address = machine.peer_address();
     if seeds.is_empty() {
         return Err(CommandFailure::failed(format!("{} named no member to join through", token.server), "nothing was written"));
     }
@@ -49,7 +61,16 @@ pub(crate) async fn join(args: &JoinArgs, format: OutputFormat) -> Result<(), Co
         return Err(CommandFailure::failed(format!("{address} is the address of the cluster's only member"), "nothing was written")
             .advise("Pass this machine's own address with --advertise."));
     }
-    machine.write_files(&identity, &own, &ca, &seeds)?;
+    check_outbound(listen, &seeds).await?;
+    let (https_ca, certificate) = match plan.https_chain {
+        Some(chain) => (ca.clone(), chain),
+        None => own_https_ca(&identity, &request.names, &public_key).map_err(|error| issue_failure(&error))?,
+    };
+    if !args.no_listeners {
+        machine.listeners = plan.listeners.adapted_to(machine.listen);
+    }
+    machine.write_local_token()?;
+    machine.write_files(&identity, &own, &ca, &https_ca, &CertificatePem { certificate, key: https_key }, &seeds)?;
     let files = machine.commit()?;
     let startup = Startup::attempt(&machine).await;
 
@@ -76,23 +97,41 @@ fn read_token(argument: &str) -> Result<JoinToken, CommandFailure> {
     JoinToken::decode(&line)
 }
 
-/// Sends the secret and the public key, after the server has proved that it has the pinned certificate.
+/// A CA whose key is discarded, and a certificate from it, in a cluster that cannot issue one.
+fn own_https_ca(identity: &PeerIdentity, names: &[String], public_key: &[u8]) -> Result<(String, String), IssueError> {
+    tell("warning: clients need this machine's own https-ca.crt. After `isochrone certs delegate`, machines that join share the cluster's");
+    let ca = create_ca_for_clients(&identity.cluster, wall_now(), CA_VALIDITY)?;
+    let certificate = issue_server(&ca, names, public_key, wall_now(), CA_VALIDITY)?;
+    Ok((ca.certificate, certificate))
+}
+
 async fn enroll(token: &JoinToken, region: &Region, key: &RenewalKey) -> Result<Enrollment, CommandFailure> {
+    let request = EnrollRequest { secret: token.secret.clone(), region: region.clone(), public_key: STANDARD.encode(key.public_der()) };
+    post(token, "/v1/join", &request).await?.ok_or_else(|| {
+        CommandFailure::new(ExitReason::Absent, format!("{} does not admit machines", token.server), "it has no route /v1/join")
+            .advise("The address after the @ in the token must be that of the admin API, not the client API.")
+    })
+}
+
+/// Sends a request with the secret, after the server has proved that it has the pinned certificate. `None` if it lacks the route.
+async fn post<T: DeserializeOwned>(token: &JoinToken, path: &str, body: &impl Serialize) -> Result<Option<T>, CommandFailure> {
     let tls =
         pinned_tls::client_config(token.server_pin).map_err(|error| CommandFailure::failed("cannot set up TLS", error.to_string()))?;
     let access = DaemonAccess { bearer: BearerSource::Nobody, ca_file: None, timeout: REQUEST_TIMEOUT };
     let url = format!("https://{}", token.server);
     let client =
         DaemonClient::with_builder(&url, &access, RETRIES, 1, |builder| builder.timeout(REQUEST_TIMEOUT).tls_backend_preconfigured(tls))?;
-    let body = json!(EnrollRequest { secret: token.secret.clone(), region: region.clone(), public_key: STANDARD.encode(key.public_der()) });
-    let request = ApiRequest::new(Method::POST, "/v1/join").payload(RequestPayload::Bytes(body.to_string().into()));
-    let response = client.json(&request).await.map_err(|failure| match failure.exit {
-        _ if failure.kind() == Some("forbidden") => failure.advise("Run `isochrone join-token create` on the first machine for a new one."),
+    let request = ApiRequest::new(Method::POST, path).payload(RequestPayload::Bytes(json!(body).to_string().into()));
+    let response = client.json(&request).await;
+    if response.as_ref().is_err_and(|failure| failure.exit == ExitReason::Absent) {
+        return Ok(None);
+    }
+    let response = response.map_err(|failure| match failure.exit {
+        _ if failure.kind() == Some("forbidden") => failure.advise("Run `isochrone join-token create` on a member for a new one."),
         ExitReason::Unreachable => failure.advise(
             "Check that the daemon there is running and that its admin port (TCP) is open. Behind NAT, replace the address after \
              the @ in the token.",
         ),
-        ExitReason::Absent => failure.advise("The address after the @ in the token must be that of the admin API, not the client API."),
         ExitReason::OutcomeUnknown => failure.advise("It is safe to run again."),
         _ => failure,
     })?;

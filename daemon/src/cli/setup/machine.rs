@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use isochrone_config::NodeSettings;
 use isochrone_gossip::PeerIdentity;
-use isochrone_gossip::certs::{CA_VALIDITY, CertificatePem, create_ca_for_clients, issue_node};
+use isochrone_gossip::certs::CertificatePem;
 use serde_json::json;
+use sha2::{Digest, Sha256};
 
 use super::args::MachineArgs;
 use super::directory::{ConfigDirectory, Readers, create_dir, file_failure};
@@ -17,18 +18,31 @@ use super::endpoint::Endpoint;
 use super::service::ServiceAccount;
 use crate::cli::args::{AdminAccess, DaemonAccess};
 use crate::cli::bearer::BearerSource;
-use crate::cli::certs::issue_failure;
 use crate::cli::config::invalid;
 use crate::cli::failure::{CommandFailure, ExitReason};
-use crate::cli::wall_now;
+use crate::survey::join::ClusterListeners;
 
 pub(super) const NODE_FILE: &str = "isochrone.toml";
-pub(super) const CLIENT_ENV: &str = "client.env";
+pub(crate) const CLIENT_ENV: &str = "client.env";
 pub(super) const ADMIN_TOKEN: &str = "admin-token";
-const HTTPS_CA: &str = "https-ca.crt";
+pub(super) const HTTPS_CA: &str = "https-ca.crt";
+/// As in `deploy/systemd/isochrone-backup.service`.
+const BACKUP_ACCESS: &str = "backup-access.env";
 /// What either command writes. `join` refuses the files of `init` too, because they would be another cluster's.
-const FILES: &[&str] =
-    &[NODE_FILE, "ca.crt", "node.crt", "node.key", HTTPS_CA, "https.crt", "https.key", CLIENT_ENV, "ca.key", "seal.key", ADMIN_TOKEN];
+const FILES: &[&str] = &[
+    NODE_FILE,
+    "ca.crt",
+    "node.crt",
+    "node.key",
+    HTTPS_CA,
+    "https.crt",
+    "https.key",
+    CLIENT_ENV,
+    BACKUP_ACCESS,
+    "ca.key",
+    "seal.key",
+    ADMIN_TOKEN,
+];
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A machine on which a daemon can be set up.
@@ -38,7 +52,10 @@ pub(super) struct Machine<'a> {
     /// Absolute. It was empty when the command began.
     pub(super) data_dir: PathBuf,
     pub(super) account: Option<ServiceAccount>,
-    listen: IpAddr,
+    pub(super) listen: IpAddr,
+    pub(super) listeners: ClusterListeners,
+    /// The hash of an admin token that only this daemon accepts.
+    local_token_hash: Option<String>,
     advertise: Endpoint,
 }
 
@@ -59,7 +76,7 @@ impl<'a> Machine<'a> {
             CommandFailure::failed("cannot find this machine's address", "it has no route to other machines")
                 .advise("Pass --advertise HOST.")
         })?;
-        Ok(Self { args, directory, data_dir, account, listen, advertise })
+        Ok(Self { args, directory, data_dir, account, listen, listeners: ClusterListeners::default(), local_token_hash: None, advertise })
     }
 
     pub(super) fn file(&self, name: &str) -> PathBuf {
@@ -87,16 +104,17 @@ impl<'a> Machine<'a> {
         identity: &PeerIdentity,
         own: &CertificatePem,
         ca: &str,
+        https_ca: &str,
+        https: &CertificatePem,
         seeds: &[String],
     ) -> Result<(), CommandFailure> {
-        let (https_ca, https) = self.https_certificate(identity)?;
         let node_file = self.node_file(identity, seeds);
         NodeSettings::parse(&node_file, &self.file(NODE_FILE), std::iter::empty(), &[]).map_err(|problems| invalid(&problems))?;
         let files: [(&str, &str, Readers); 7] = [
             ("ca.crt", ca, Readers::Everyone),
             ("node.crt", &own.certificate, Readers::Everyone),
             ("node.key", &own.key, Readers::Daemon),
-            (HTTPS_CA, &https_ca, Readers::Everyone),
+            (HTTPS_CA, https_ca, Readers::Everyone),
             ("https.crt", &https.certificate, Readers::Everyone),
             ("https.key", &https.key, Readers::Daemon),
             (NODE_FILE, &node_file, Readers::Daemon),
@@ -104,16 +122,20 @@ impl<'a> Machine<'a> {
         files.into_iter().try_for_each(|(name, text, readers)| self.directory.write(name, text, readers))
     }
 
-    /// A certificate for this machine's names, from a CA whose key is discarded. If the cluster signed it, the holder of a join token could
-    /// claim another machine's name and collect its clients' tokens.
-    fn https_certificate(&self, identity: &PeerIdentity) -> Result<(String, CertificatePem), CommandFailure> {
-        let mut names =
-            [vec![self.advertise.host.clone(), self.local_ip().to_string(), "localhost".to_owned()], self.args.host.clone()].concat();
+    /// The names in this machine's HTTPS certificate.
+    pub(super) fn https_names(&self) -> Vec<String> {
+        let mut names = vec![self.advertise.host.clone(), self.local_ip().to_string(), "localhost".to_owned()];
+        names.extend(self.args.host.clone());
         names.sort();
         names.dedup();
-        let ca = create_ca_for_clients(&identity.cluster, wall_now(), CA_VALIDITY).map_err(|error| issue_failure(&error))?;
-        let own = issue_node(&ca, identity, &names, wall_now(), CA_VALIDITY).map_err(|error| issue_failure(&error))?;
-        Ok((ca.certificate, own))
+        names
+    }
+
+    /// Gives root an admin token that the node file lists, so it needs none from another machine. Call it before [`Self::write_files`].
+    pub(super) fn write_local_token(&mut self) -> Result<(), CommandFailure> {
+        let token = format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>());
+        self.local_token_hash = Some(Sha256::digest(&token).iter().map(|byte| format!("{byte:02x}")).collect());
+        self.directory.write(ADMIN_TOKEN, &format!("{token}\n"), Readers::Owner)
     }
 
     /// `peer.join` is never empty and `peer.found` is not set, so this file cannot bootstrap a cluster (M14).
@@ -121,6 +143,11 @@ impl<'a> Machine<'a> {
         let listen = |port| SocketAddr::new(self.listen, port);
         let zone = self.args.zone.as_ref().map(|zone| format!("zone = \"{zone}\"\n")).unwrap_or_default();
         let tls = "tls.cert = \"https.crt\"\ntls.key = \"https.key\"";
+        let rights = r#"[{ namespace = "*", allow = ["read", "write", "admin"] }]"#;
+        let token = self
+            .local_token_hash
+            .as_ref()
+            .map(|hash| format!("\n# The file {ADMIN_TOKEN}.\n[[auth.token]]\nname = \"root\"\nsha256 = \"{hash}\"\nrights = {rights}\n"));
         // A JSON string, or array of strings, is valid TOML.
         format!(
             "# Node {node}. `isochrone config show --config FILE` lists all settings.\n\n\
@@ -129,7 +156,8 @@ impl<'a> Machine<'a> {
              # Do not empty this list: after losing its disk, the daemon would bootstrap a second cluster.\njoin = {seeds}\n\
              ca = \"ca.crt\"\n# Once the cluster has renewed this certificate, the daemon uses renewed.pem in its data directory.\n\
              cert = \"node.crt\"\nkey = \"node.key\"\n\n\
-             [http]\nlisten = \"{http}\"\n{tls}\n\n[admin]\nlisten = \"{admin}\"\n{tls}\n\n[auth]\nmode = \"tokens\"\n",
+             [http]\nlisten = \"{http}\"\n{tls}\n\n[admin]\nlisten = \"{admin}\"\n{tls}\n\n[survey]\npublic_url = \"https://{public}\"\n\n\
+             [auth]\nmode = \"tokens\"\n{token}{listeners}",
             node = identity.node,
             cluster = identity.cluster,
             region = identity.region,
@@ -139,24 +167,28 @@ impl<'a> Machine<'a> {
             seeds = json!(seeds),
             http = listen(self.args.http_port),
             admin = listen(self.args.admin_port),
+            public = Endpoint { port: None, ..self.advertise.clone() }.or_port(self.args.http_port),
+            token = token.unwrap_or_default(),
+            listeners = self.listeners.tables(),
         )
     }
 
-    /// Writes `client.env`, keeps all files, and returns their paths.
+    /// Writes the environment files, keeps all files, and returns their paths.
     pub(super) fn commit(&mut self) -> Result<Vec<String>, CommandFailure> {
-        self.directory.write(CLIENT_ENV, &self.client_env(), Readers::Everyone)?;
+        let token_file = self.file(ADMIN_TOKEN);
+        let token = fs::read_to_string(&token_file).map_err(|error| file_failure("read", &token_file, &error))?;
+        let url = variable("URL", &self.local_url(self.args.http_port));
+        let admin_url = variable("ADMIN_URL", &self.local_url(self.args.admin_port));
+        let ca_file = variable("CA_FILE", &self.file(HTTPS_CA).to_string_lossy());
+        let token_file = variable("TOKEN_FILE", &token_file.to_string_lossy());
+        self.directory.write(
+            CLIENT_ENV,
+            &format!("export {url}export {admin_url}export {ca_file}export {token_file}"),
+            Readers::Everyone,
+        )?;
+        // The backup runs as the service's user, which may not read the token's file.
+        self.directory.write(BACKUP_ACCESS, &[admin_url, ca_file, variable("TOKEN", token.trim())].concat(), Readers::Owner)?;
         Ok(self.directory.commit()?.iter().map(|path| path.display().to_string()).collect())
-    }
-
-    fn client_env(&self) -> String {
-        let token = self.file(ADMIN_TOKEN);
-        let mut variables = vec![
-            ("URL", self.local_url(self.args.http_port)),
-            ("ADMIN_URL", self.local_url(self.args.admin_port)),
-            ("CA_FILE", self.file(HTTPS_CA).display().to_string()),
-        ];
-        variables.extend(token.exists().then(|| ("TOKEN_FILE", token.display().to_string())));
-        variables.iter().map(|(name, value)| ["export ISOCHRONE_", name, "=", &shell_word(value), "\n"].concat()).collect()
     }
 
     fn local_ip(&self) -> IpAddr {
@@ -170,6 +202,10 @@ impl<'a> Machine<'a> {
     fn local_url(&self, port: u16) -> String {
         format!("https://{}", SocketAddr::new(self.local_ip(), port))
     }
+}
+
+fn variable(name: &str, value: &str) -> String {
+    format!("ISOCHRONE_{name}={}\n", shell_word(value))
 }
 
 /// Quotes text for a POSIX shell, if it needs that.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   init: CA, certificates, node file ─> run the daemon once: bootstrap, delegate renewal, create a join token ─> start the service
-//!   join: new key ─> POST /v1/join to the pinned server ─> check the pinned CA ─> certificates, node file ─> start the service
+//!   join: the members probe this machine ─> certificates from the pinned server ─> check the pinned CA ─> files ─> start the service
 //! ```
 
 mod args;
@@ -12,8 +12,10 @@ mod endpoint;
 mod init;
 mod join;
 mod join_token;
+mod listeners;
 mod machine;
 mod pinned_tls;
+mod reachability;
 mod service;
 mod token;
 
@@ -21,3 +23,5 @@ pub(crate) use args::{InitArgs, JoinArgs, JoinTokenCommand};
 pub(super) use init::init;
 pub(super) use join::join;
 pub(super) use join_token::join_token;
+pub(super) use machine::CLIENT_ENV;
+pub(super) use service::CONFIG_DIR;

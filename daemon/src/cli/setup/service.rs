@@ -15,9 +15,10 @@ use crate::cli::failure::{CommandFailure, ExitReason};
 use crate::cli::output::tell;
 
 /// As in `deploy/systemd/isochrone.service`.
-pub(super) const CONFIG_DIR: &str = "/etc/isochrone";
+pub(crate) const CONFIG_DIR: &str = "/etc/isochrone";
 pub(super) const DATA_DIR: &str = "/var/lib/isochrone";
 const UNIT: &str = "isochrone.service";
+const SOCKET_UNIT: &str = "isochrone.socket";
 const USER: &str = "isochrone";
 
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -62,7 +63,12 @@ impl Startup {
         if !Path::new("/run/systemd/system").is_dir() || systemctl(&["cat", UNIT]).await.is_err() {
             return Self::Manual(format!("Start the daemon as the user {USER}:\n\n  {serve}"));
         }
-        let enable = format!("\n\n  sudo systemctl enable --now {UNIT}");
+        let units = if machine.listeners.fit_socket_unit() { &[SOCKET_UNIT, UNIT][..] } else { &[UNIT] };
+        let enable = format!("\n\n  sudo systemctl enable --now {}", units.join(" "));
+        if units.len() == 1 && machine.listeners.addresses().any(|address| address.port() < 1024) {
+            let advice = format!("List the addresses of [proxy] with `systemctl edit --full {SOCKET_UNIT}`, and start the daemon");
+            return Self::Manual(format!("{advice}:{enable} {SOCKET_UNIT}"));
+        }
         if machine.args.data_dir != Path::new(DATA_DIR) {
             let dir = machine.data_dir.display();
             return Self::Manual(format!("Add ReadWritePaths={dir} with `systemctl edit {UNIT}`, and start the daemon:{enable}"));
@@ -70,7 +76,7 @@ impl Startup {
         if machine.args.no_start {
             return Self::Manual(format!("Start the daemon:{enable}"));
         }
-        start(machine).await.map_or_else(Self::Failed, |()| Self::Ready)
+        start(machine, units).await.map_or_else(Self::Failed, |()| Self::Ready)
     }
 
     pub(super) fn is_ready(&self) -> bool {
@@ -94,10 +100,10 @@ impl Startup {
     }
 }
 
-async fn start(machine: &Machine<'_>) -> Result<(), CommandFailure> {
+async fn start(machine: &Machine<'_>, units: &[&str]) -> Result<(), CommandFailure> {
     tell(&format!("starting {UNIT}"));
     // The unit waits for membership without a time limit, so `systemctl` must not wait for the unit.
-    systemctl(&["enable", "--now", "--no-block", UNIT]).await?;
+    systemctl(&[&["enable", "--now", "--no-block"], units].concat()).await?;
     wait_until_ready(machine).await
 }
 

@@ -657,7 +657,7 @@ impl EventualCommitter {
     /// Flushes dirty values until none is left or `write_back_deadline` passes.
     async fn flush_all(&mut self) {
         self.is_closing = true;
-        self.keeper.begin_close();
+        self.shared.cache.is_closing.store(true, Ordering::Relaxed);
         let cache = Arc::clone(&self.shared.cache);
         let deadline = Instant::now() + self.options.write_back_deadline;
         let mut is_failing = self.refusal().is_some();

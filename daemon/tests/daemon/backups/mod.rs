@@ -4,6 +4,7 @@ mod bucket;
 mod damage;
 mod lost_cluster;
 mod prune;
+mod secrets;
 mod sync;
 
 use std::path::{Path, PathBuf};

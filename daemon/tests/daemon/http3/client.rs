@@ -43,8 +43,12 @@ pub(crate) struct Client {
 
 /// A client endpoint that trusts the server's CA.
 pub(crate) fn endpoint(server: &Server) -> quinn::Endpoint {
+    trusting(server.authority.der())
+}
+
+pub(crate) fn trusting(ca: &[u8]) -> quinn::Endpoint {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from(server.authority.der().to_vec())).unwrap();
+    roots.add(CertificateDer::from(ca.to_vec())).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = rustls::ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS13]).unwrap();
     let mut tls = builder.with_root_certificates(roots).with_no_client_auth();

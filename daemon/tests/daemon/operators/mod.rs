@@ -51,7 +51,7 @@ pub(crate) fn until(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 /// A CA, and a certificate from it for a daemon at 127.0.0.1 that also works for HTTPS.
-fn certificates() -> (CertificatePem, CertificatePem) {
+pub(crate) fn certificates() -> (CertificatePem, CertificatePem) {
     let now = WallMicros(u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_micros()).expect("a time"));
     let cluster = ClusterName::new("isochrone").expect("a name");
     let ca = create_ca_for_clients(&cluster, now, LEAF_VALIDITY).expect("made");

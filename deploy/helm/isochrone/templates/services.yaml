@@ -30,7 +30,7 @@ spec:
   ports:
     - {name: redis, port: 6379}
   {{- else }}
-  {{- $tls := (index $.Values $name).tlsSecret }}
+  {{- $tls := or (index $.Values $name).tlsSecret (and (eq $name "proxy") (include "isochrone.hasAcme" $)) }}
   {{- $port := eq $name "http" | ternary 8080 (empty $tls | ternary 80 443) }}
   ports:
     - {name: tcp, port: {{ $port }}}

@@ -5,6 +5,8 @@
 {{- $tls := dict }}
 {{- with .Values.http.tlsSecret }}{{ $_ := set $tls "http" . }}{{ end }}
 {{- with and .Values.proxy.enabled .Values.proxy.tlsSecret }}{{ $_ := set $tls "proxy" . }}{{ end }}
+{{- $acme := include "isochrone.hasAcme" . }}
+{{- $https := or (hasKey $tls "proxy") (not (empty $acme)) }}
 {{- $secrets := merge (dict "peer" (required "peer.secret is required" $peer.secret)) $tls -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -20,6 +22,7 @@ spec:
   template:
     metadata:
       labels: {{- include "isochrone.labels" . | nindent 8 }}
+        app.kubernetes.io/part-of: {{ .Values.cluster | quote }}
       annotations:
         checksum/settings: {{ include (print .Template.BasePath "/configmap.yaml") . | sha256sum }}
     spec:
@@ -37,6 +40,20 @@ spec:
         sysctls: # the proxy listens on the Service's own port, since Alt-Svc advertises that port to clients
           - {name: net.ipv4.ip_unprivileged_port_start, value: "80"}
         {{- end }}
+      {{- with .Values.affinity }}
+      affinity: {{- toYaml . | nindent 8 }}
+      {{- else }}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            {{- range $key, $weight := dict "kubernetes.io/hostname" 100 "topology.kubernetes.io/zone" 50 }}
+            - weight: {{ $weight }}
+              podAffinityTerm:
+                topologyKey: {{ $key }}
+                labelSelector:
+                  matchLabels: {{- include "isochrone.clusterLabels" $ | nindent 20 }}
+            {{- end }}
+      {{- end }}
       {{- range $key, $value := pick .Values "imagePullSecrets" "nodeSelector" "tolerations" }}
       {{- with $value }}
       {{ $key }}: {{- toYaml . | nindent 8 }}
@@ -70,8 +87,11 @@ spec:
             - --set=survey.public_url={{ . }}
             {{- end }}
             {{- if .Values.proxy.enabled }}
-            - --set=proxy.listen=0.0.0.0:{{ hasKey $tls "proxy" | ternary 443 80 }}
-            {{- if and (hasKey $tls "proxy") .Values.proxy.plainHttp }}
+            - --set=proxy.listen=0.0.0.0:{{ $https | ternary 443 80 }}
+            {{- if $acme }}
+            - --set=certificates.acme=true
+            {{- end }}
+            {{- if and $https .Values.proxy.plainHttp }}
             - --set=proxy.plain_listen=0.0.0.0:80
             {{- end }}
             {{- end }}

@@ -39,8 +39,10 @@ mod tests;
 mod writer;
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
+
+use isochrone_ident::lock;
 
 use super::memory::CacheMemory;
 use super::purge_log::PurgeLog;
@@ -81,18 +83,18 @@ pub(super) enum DiskEntry {
 pub(super) struct DiskTier {
     queue: Arc<WriteQueue>,
     reader: Arc<DiskReader>,
-    writer: Option<JoinHandle<()>>,
+    writer: Mutex<Option<JoinHandle<()>>>,
     bytes_max: u64,
     /// In virtual time, the writer runs in [`DiskTier::sync`].
     #[cfg(test)]
-    inline: Option<std::sync::Mutex<DiskWriter>>,
+    inline: Option<Mutex<DiskWriter>>,
 }
 
 impl DiskTier {
     /// Loads the index and the purges, and starts the threads.
     pub(super) fn open(parts: &DiskParts<'_>) -> io::Result<Self> {
-        let (mut tier, writer) = Self::load(parts, ReadPool::start()?)?;
-        tier.writer = Some(std::thread::Builder::new().name("cache-writer".to_owned()).spawn(move || writer.run())?);
+        let (tier, writer) = Self::load(parts, ReadPool::start()?)?;
+        *lock(&tier.writer) = Some(std::thread::Builder::new().name("cache-writer".to_owned()).spawn(move || writer.run())?);
         Ok(tier)
     }
 
@@ -109,7 +111,7 @@ impl DiskTier {
         let tier = Self {
             queue,
             reader: writer.reader(),
-            writer: None,
+            writer: Mutex::default(),
             bytes_max: parts.bytes_max,
             #[cfg(test)]
             inline: None,
@@ -191,7 +193,7 @@ impl DiskTier {
         let request = self.queue.request_sync();
         #[cfg(test)]
         if let Some(writer) = &self.inline {
-            isochrone_ident::lock(writer).catch_up();
+            lock(writer).catch_up();
         }
         self.queue.synced(request).await;
     }
@@ -199,13 +201,21 @@ impl DiskTier {
     pub(super) fn report(&self) -> DiskReport {
         DiskReport { bytes_max: self.bytes_max, entries: self.reader.index.len() as u64, ..self.queue.report() }
     }
+
+    /// Writes what is queued and stops the writer. Later content is refused, and a sync returns at once.
+    pub(super) fn close(&self) {
+        self.queue.close();
+        let writer = lock(&self.writer).take();
+        if writer.is_some_and(|writer| writer.join().is_err()) {
+            tracing::error!("the writer of the cache's disk tier panicked");
+        }
+        self.queue.suspend();
+        self.queue.confirm_sync(u64::MAX);
+    }
 }
 
 impl Drop for DiskTier {
     fn drop(&mut self) {
-        self.queue.close();
-        if self.writer.take().is_some_and(|writer| writer.join().is_err()) {
-            tracing::error!("the writer of the cache's disk tier panicked");
-        }
+        self.close();
     }
 }

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)] // in tests, a panic is the report
 
 mod access;
+mod detours;
 mod network;
 mod plugins;
 mod proof;

@@ -1,6 +1,9 @@
 //! The simulated replacements for a daemon's mesh and store.
 
+use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::ms;
 use super::world::World;
 use crate::cluster::{CacheMember, CachePeers, PeerChannel, PeerFault};
+use crate::upstream::{Io, MemoryNet, Net, Resolved};
 
 const REGIONS: [&str; 3] = ["us-east", "eu-west", "ap-northeast"];
 
@@ -123,6 +127,25 @@ impl CachePeers for DaemonRun {
     }
 }
 
+/// One machine's way to the origin.
+pub(super) struct MachineNet {
+    pub(super) net: MemoryNet,
+    pub(super) lacks_route: Arc<AtomicBool>,
+}
+
+impl Net for MachineNet {
+    fn resolve(&self, name: &str) -> BoxFuture<'static, io::Result<Resolved>> {
+        self.net.resolve(name)
+    }
+
+    fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
+        if self.lacks_route.load(Ordering::Relaxed) {
+            return Box::pin(std::future::ready(Err(io::ErrorKind::NetworkUnreachable.into())));
+        }
+        self.net.connect(to)
+    }
+}
+
 struct ChannelEnd {
     daemon_run: DaemonRun,
     to: usize,
@@ -144,4 +167,10 @@ impl PeerChannel for ChannelEnd {
     }
 
     fn finish(&mut self) {}
+
+    fn split(mut self: Box<Self>) -> Option<[Box<dyn PeerChannel>; 2]> {
+        let (out, incoming) = mpsc::channel(1);
+        let sending = Self { daemon_run: self.daemon_run.clone(), to: self.to, out: std::mem::replace(&mut self.out, out), incoming };
+        Some([Box::new(sending), self])
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
 use super::ms;
-use super::network::{DaemonRun, member};
+use super::network::{DaemonRun, MachineNet, member};
 use crate::cache::{Cache, CacheOptions, Purge, PurgeWhat, SimulatedFiles};
 use crate::cluster::{ClusterOptions, ClusterParts, PurgeReceipt};
 use crate::route::TableSettings;
@@ -56,6 +56,8 @@ pub(super) struct Machine {
     /// Its disk tier.
     pub(super) files: Arc<SimulatedFiles>,
     pub(super) clock_ahead_ms: Arc<AtomicU64>,
+    /// Whether its new connections to the origin are refused.
+    pub(super) lacks_route: Arc<AtomicBool>,
 }
 
 pub(super) struct WorldState {
@@ -159,7 +161,7 @@ impl World {
         let (began, ahead) = (self.began, machine.clock_ahead_ms.clone());
         let parts = ProxyParts {
             wall: Arc::new(move || WallMicros(1 << 50).plus_millis(began.elapsed().as_millis() as u64 + ahead.load(Ordering::Relaxed))),
-            net: Arc::new(self.net.clone()),
+            net: Arc::new(MachineNet { net: self.net.clone(), lacks_route: machine.lacks_route.clone() }),
             seed: 1,
             background: Handle::current(),
             cache: CacheOptions { memory_bytes: 64 << 20, ..CacheOptions::default() },

@@ -19,6 +19,7 @@ use crate::cli::client::{ApiRequest, DaemonClient, RetryPatience};
 use crate::cli::config::{ensure_exists, environment, invalid};
 use crate::cli::failure::{CommandFailure, ExitReason};
 use crate::cli::{output, serve, state_dir, wait};
+use crate::process::RunOptions;
 use crate::process::memory_limit::memory_limit_bytes;
 use crate::sites::{StartupFile, check_origins, host_for_upstream};
 pub(crate) use args::ProxyArgs;
@@ -79,7 +80,7 @@ pub(crate) fn proxy(args: &ProxyArgs, format: OutputFormat) -> Result<(), Comman
             let _ = output::line(&message.text(format));
         }
     });
-    crate::process::run_with(loaded, Box::new(load), startup).map_err(CommandFailure::from)
+    crate::process::run_with(loaded, Box::new(load), RunOptions { startup, linger: None }).map_err(CommandFailure::from)
 }
 
 fn site_url(directory: &ProxyDirectory) -> String {

@@ -84,9 +84,18 @@ pub(crate) struct Cache {
     is_in_use: AtomicBool,
     /// Whether the disk accepts writes. If not, they go to the committer, which rejects them.
     is_open: AtomicBool,
+    /// Set before the store closes: every dirty entry is then flushed, however young.
+    pub(crate) is_closing: AtomicBool,
 }
 
 impl Cache {
+    /// Drops all entries from memory, and changes nothing on disk. Only for a store that is closed.
+    pub(crate) fn clear_index(&self) {
+        for slot in &self.slots {
+            *isochrone_ident::lock(slot) = SlotEntries::default();
+        }
+    }
+
     pub(crate) fn new(options: &StoreOptions, memory: Arc<MemoryTier>, losses: Arc<SlotLosses>, meters: Arc<EventualMeters>) -> Self {
         Self {
             slots: (0..SLOTS).map(|_| Mutex::default()).collect(),
@@ -105,6 +114,7 @@ impl Cache {
             write_back_percent: options.write_back_percent.into(),
             is_in_use: AtomicBool::new(false),
             is_open: AtomicBool::new(true),
+            is_closing: AtomicBool::new(false),
         }
     }
 

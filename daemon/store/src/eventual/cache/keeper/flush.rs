@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use isochrone_ident::Slot;
@@ -42,7 +43,6 @@ pub(super) struct FlushQueue {
     next_period_at: Option<Instant>,
     /// The direct writes in this period.
     pub(super) recent_writes: usize,
-    is_closing: bool,
     driver: Driver,
     sync: Option<JoinHandle<Result<(), StorageFailure>>>,
     synced_at: Instant,
@@ -56,7 +56,6 @@ impl FlushQueue {
             young: 0,
             next_period_at: None,
             recent_writes: 0,
-            is_closing: false,
             driver,
             sync: None,
             synced_at: Instant::now(),
@@ -109,8 +108,8 @@ impl CacheKeeper {
         self.flushes.next_period_at
     }
 
-    fn is_flush_urgent(&self) -> bool {
-        self.flushes.is_closing || self.cache.is_memory_low()
+    pub(super) fn is_flush_urgent(&self) -> bool {
+        self.cache.is_closing.load(Ordering::Relaxed) || self.cache.is_memory_low()
     }
 
     /// Flushes idle entries. While memory is low, it examines up to `steps` entries of any age.
@@ -244,11 +243,6 @@ impl CacheKeeper {
     async fn finish_sync(&mut self) -> Result<(), StorageFailure> {
         let Some(sync) = self.flushes.sync.take() else { return Ok(()) };
         sync.await.map_err(|error| StorageFailure::Fatal(error.to_string()))?
-    }
-
-    /// Makes later maintenance flush every entry.
-    pub(crate) const fn begin_close(&mut self) {
-        self.flushes.is_closing = true;
     }
 
     /// Whether background flushes have work left.

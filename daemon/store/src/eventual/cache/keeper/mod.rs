@@ -174,7 +174,7 @@ impl CacheKeeper {
         self.cache.borrow_memory();
         let is_compacting = result?;
         self.sync_in_background().await?;
-        Ok(is_compacting || self.is_over_budget() || self.cache.is_memory_low() && self.has_dirty_entries())
+        Ok(is_compacting || self.is_over_budget() || self.is_flush_urgent() && self.has_dirty_entries())
     }
 
     /// The size of the cache files.
