@@ -71,8 +71,17 @@ impl DaemonSpec {
     /// # Errors
     /// Fails if it exits, or is not ready after five minutes. The error includes the tail of its log.
     pub fn start(&self) -> Result<StartedDaemon, Failure> {
+        self.start_with(&[])
+    }
+
+    /// Starts a daemon that replaces the running one, and can be replaced in turn. Either may be the one that reports readiness.
+    pub(crate) fn take_over(&self) -> Result<StartedDaemon, Failure> {
+        self.start_with(&["--take-over"])
+    }
+
+    fn start_with(&self, flags: &[&str]) -> Result<StartedDaemon, Failure> {
         let started = Instant::now();
-        let mut daemon = serve(&self.binary, &self.config, &self.log)?;
+        let mut daemon = serve_with(&self.binary, &self.config, &self.log, flags)?;
         while !is_ready(self.admin, self.http) {
             if daemon.has_ended() || started.elapsed() > READY_MAX {
                 return Err(format!("the daemon did not become ready:\n{}", daemon.log_tail_text()).into());
@@ -88,8 +97,12 @@ impl DaemonSpec {
 /// # Errors
 /// When it cannot be started.
 pub fn serve(binary: &Path, config: &Path, log: &Path) -> Result<Process, Failure> {
+    serve_with(binary, config, log, &[])
+}
+
+fn serve_with(binary: &Path, config: &Path, log: &Path, flags: &[&str]) -> Result<Process, Failure> {
     let mut command = Command::new(binary);
-    command.args(["serve", "--exit-with-stdin", "--config"]).arg(config);
+    command.args(["serve", "--exit-with-stdin", "--config"]).arg(config).args(flags);
     let mut daemon = Process::start(&mut command, log)?;
     // Logs may go to stdout. Discard them, because a full pipe would block the daemon.
     if let Some(mut stdout) = daemon.stdout() {

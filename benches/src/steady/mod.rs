@@ -9,6 +9,7 @@ mod client;
 mod hit_ratio;
 mod idle_keys;
 mod report;
+mod restart;
 mod small_changes;
 mod traffic;
 mod writes;
@@ -32,7 +33,7 @@ const MIB: u64 = 1 << 20;
 #[derive(Debug, Clone, clap::Args)]
 pub struct SteadyArgs {
     /// The parts to run.
-    #[arg(long, value_delimiter = ',', default_value = "rate,hit-ratio,disk,idle,expire,hash,traffic,beyond-memory")]
+    #[arg(long, value_delimiter = ',', default_value = "rate,hit-ratio,disk,idle,restart,expire,hash,traffic,beyond-memory")]
     pub only: Vec<Part>,
     /// Rounds of each rate. The median is reported.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
@@ -40,7 +41,7 @@ pub struct SteadyArgs {
     /// The size of the full cache.
     #[arg(long, default_value_t = 128, value_parser = clap::value_parser!(u64).range(16..=2048))]
     pub budget_mib: u64,
-    /// Keys in the part `idle`.
+    /// Keys in the parts `idle` and `restart`.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     pub keys: u64,
     /// The length of a round of reads. An idle server is watched for ten times as long.
@@ -62,6 +63,8 @@ pub enum Part {
     Disk,
     /// Files, idle CPU time, DBSIZE and SCAN with many keys.
     Idle,
+    /// The pause in a restart with many keys.
+    Restart,
     /// What EXPIRE writes to disk and sends to other regions.
     Expire,
     /// A durable write to a large hash.
@@ -84,6 +87,7 @@ pub fn run(setup: &Setup, args: &SteadyArgs) -> Result<(), Failure> {
         Part::HitRatio => hit_ratio::measure(setup, args, &mut report),
         Part::Disk => writes::disk(setup, args, &mut report),
         Part::Idle => idle_keys::measure(setup, args, &mut report),
+        Part::Restart => restart::measure(setup, args, &mut report),
         Part::Expire => small_changes::expire(setup, &mut report),
         Part::Hash => small_changes::hash(setup, args, &mut report),
         Part::Traffic => traffic::measure(setup, &mut report),
