@@ -37,7 +37,8 @@ impl NodeSettings {
     pub fn memory_bytes_needed(&self) -> u64 {
         let proxy = if self.proxy.listen.is_some() { self.proxy.memory_bytes.as_u64() } else { 0 };
         let others = [self.store.memory_bytes, self.strong.memory_bytes, self.copies.bytes, self.strong.copies_bytes];
-        OVERHEAD_MIB * MIB + proxy + others.iter().map(|bytes| bytes.as_u64()).sum::<u64>()
+        let redis = if self.redis.listen.is_some() { self.redis.memory_bytes.as_u64() } else { 0 };
+        OVERHEAD_MIB * MIB + proxy + redis + others.iter().map(|bytes| bytes.as_u64()).sum::<u64>()
     }
 }
 

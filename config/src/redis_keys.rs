@@ -27,6 +27,8 @@ pub struct RedisSettings {
     pub connections_max: usize,
     /// The limit of a connection's unsent output.
     pub output_bytes: ByteSize,
+    /// The memory that all clients may use together.
+    pub memory_bytes: ByteSize,
     /// Whether databases 1 and 2 are `data` and `strong` while the cluster file maps none.
     pub builtin_databases: bool,
 }
@@ -54,6 +56,13 @@ pub(crate) const REDIS: Section = Section {
              further commands wait.",
         )
         .default("32MiB"),
+        KeySpec::new(
+            "redis.memory_bytes",
+            bytes(ByteSize::mib(1), ByteSize::mib(1 << 20)),
+            "The memory for all clients' requests, replies, listings, subscriptions and loaded keys. At the limit, large commands wait, \
+             and clients that hold memory without reading are disconnected.",
+        )
+        .default("256MiB"),
         KeySpec::new(
             "redis.builtin_databases",
             Kind::Bool,

@@ -15,6 +15,7 @@ const PIPELINE: usize = 100;
 pub(super) enum Database {
     Cache = 0,
     Durable = 1,
+    Strong = 2,
 }
 
 pub(super) struct Client(redis::Connection);

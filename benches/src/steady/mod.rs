@@ -4,6 +4,7 @@
 //! Redis evicts with `allkeys-lfu`, and syncs its append-only file every second unless a part says otherwise. Values do not compress.
 //! Each part starts its own servers, and its module describes the workload.
 
+mod applications;
 mod beyond_memory;
 mod client;
 mod hit_ratio;
@@ -33,7 +34,11 @@ const MIB: u64 = 1 << 20;
 #[derive(Debug, Clone, clap::Args)]
 pub struct SteadyArgs {
     /// The parts to run.
-    #[arg(long, value_delimiter = ',', default_value = "rate,hit-ratio,disk,idle,restart,expire,hash,traffic,beyond-memory")]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "rate,hit-ratio,disk,idle,restart,expire,hash,traffic,tag,strong-key,proxy-hits,beyond-memory"
+    )]
     pub only: Vec<Part>,
     /// Rounds of each rate. The median is reported.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
@@ -71,6 +76,12 @@ pub enum Part {
     Hash,
     /// What fills send to other regions.
     Traffic,
+    /// The CPU time of a script that invalidates a large tag.
+    Tag,
+    /// Many writers of one strong key.
+    StrongKey,
+    /// The proxy's hits beside heavy Redis commands.
+    ProxyHits,
     /// Reads of ten times more data than memory, beside memcached's extstore.
     BeyondMemory,
 }
@@ -91,6 +102,9 @@ pub fn run(setup: &Setup, args: &SteadyArgs) -> Result<(), Failure> {
         Part::Expire => small_changes::expire(setup, &mut report),
         Part::Hash => small_changes::hash(setup, args, &mut report),
         Part::Traffic => traffic::measure(setup, &mut report),
+        Part::Tag => applications::tag(setup, args, &mut report),
+        Part::StrongKey => applications::strong_key(setup, args, &mut report),
+        Part::ProxyHits => applications::proxy_hits(setup, args, &mut report),
         Part::BeyondMemory => beyond_memory::measure(setup, args, &mut report),
     });
     println!("{}", report.table);

@@ -43,3 +43,12 @@ pub use typed::{Datum, FieldDatum, RegisterDatum, TypedOp, TypedRead, TypedServe
 pub use watch::{
     ChangeKind, QueueOutcome, WatchBounds, WatchCommand, WatchEvent, WatchNotification, WatchReceiver, WatchSender, Watching, watch_queue,
 };
+
+/// Plumbing between the node and the Redis listener. It is unsupported, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::redis::channels::SubscriptionChanges;
+    pub use crate::redis::memory::{MEMORY_POLL, MemoryBudget, MemoryCharge, UNCHARGED_BYTES};
+    pub use crate::redis::refused::{RefusedCommand, RefusedCommands};
+    pub use crate::redis::{KeyCounts, KeyListener, KeyStatistics};
+}

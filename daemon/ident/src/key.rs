@@ -15,7 +15,7 @@ use crate::InvalidName;
 /// The longest key that is stored inline. A [`Key`] then has 40 bytes, and fits in a cache line together with its namespace.
 const INLINE_BYTES_MAX: usize = 38;
 
-/// A key of 1 to 1,024 arbitrary bytes. Cloning never allocates.
+/// A key of 1 to 1,024 arbitrary bytes, or up to 64 KiB in the Redis protocol. Cloning never allocates.
 #[derive(Clone)]
 pub struct Key(KeyBytes);
 
@@ -30,6 +30,9 @@ impl Key {
     /// The maximum length of a key, in bytes.
     pub const BYTES_MAX: usize = 1024;
 
+    /// The maximum length of a key that a Redis command names.
+    pub const LONG_BYTES_MAX: usize = 64 << 10;
+
     /// Creates a key.
     ///
     /// # Errors
@@ -43,7 +46,18 @@ impl Key {
     /// # Errors
     /// [`InvalidName::KeyBytes`] if it is empty or longer than [`Key::BYTES_MAX`].
     pub fn from_slice(key: &[u8]) -> Result<Self, InvalidName> {
-        if !(1..=Self::BYTES_MAX).contains(&key.len()) {
+        if key.len() > Self::BYTES_MAX {
+            return Err(InvalidName::KeyBytes(key.len()));
+        }
+        Self::long(key)
+    }
+
+    /// Creates a key that a Redis command has named.
+    ///
+    /// # Errors
+    /// [`InvalidName::KeyBytes`] if it is empty or longer than [`Key::LONG_BYTES_MAX`].
+    pub fn long(key: &[u8]) -> Result<Self, InvalidName> {
+        if !(1..=Self::LONG_BYTES_MAX).contains(&key.len()) {
             return Err(InvalidName::KeyBytes(key.len()));
         }
         let mut bytes = [0; INLINE_BYTES_MAX];
@@ -117,7 +131,7 @@ impl<'de> Visitor<'de> for KeyVisitor {
     }
 
     fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<Key, E> {
-        Key::from_slice(bytes).map_err(E::custom)
+        Key::long(bytes).map_err(E::custom)
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<Key, E> {

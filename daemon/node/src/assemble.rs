@@ -145,13 +145,13 @@ pub(crate) fn assemble(
     let saga_driver = part!(SagaDriver uses local, writes, strong_path; owns sagas: DrivenSagas::default());
     let strong_upkeep = part!(StrongUpkeep uses local, strong_path, saga_driver);
     let watching = part!(WatchService uses local, watermarks, sessions, reads, strong_path, store; owns watches);
-    let upkeep = part!(StoreUpkeep uses local, watermarks, operations, reads, writes, anti_entropy, watching, store);
     let eraser = part!(NamespaceEraser uses local, reads, strong_path, watching, store; owns drains: Mutex::default());
     let backup = part!(BackupService uses local, watermarks, operations, writes, strong_path, store; owns
         backups: BackupState::default());
-    let redis = part!(RedisPath uses local, watermarks, operations, reads, writes, strong_path, revalidation, formats, store;
+    let redis = part!(RedisPath uses local, watermarks, operations, reads, writes, strong_path, revalidation, formats, watching, store;
         owns state: RedisState::new(local.environment.seed ^ stored.incarnation.0.rotate_left(40), &store, Arc::clone(&state.placement),
             states.edits.clone()));
+    let upkeep = part!(StoreUpkeep uses local, watermarks, operations, reads, writes, anti_entropy, watching, redis, store);
     let activation = part!(FileActivation uses local; owns origins, active: watch::Sender::new(None));
     let membership = part!(ClusterMembership uses local, watermarks, operations, strong_path, watching, activation, eraser, store; owns
         formats, departure, rollbacks);

@@ -1,14 +1,17 @@
 //! The entry point for client commands. Dispatches each one to the part that executes it.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
 
 use futures_util::future::BoxFuture;
+use isochrone_command::internal::{KeyCounts, KeyListener, KeyStatistics, MemoryBudget, RefusedCommands};
 use isochrone_command::{
     Backend, FastRead, Level, ListCommand, ListPage, LockAcquire, LockHeld, LockRead, LockRelease, LockRenew, LockState, NamespaceView,
     ReadCommand, Receipt, Refusal, SagaBegin, SagaList, SagaLookup, SagaPage, SagaResponse, Served, TransactionCommand, TransactionDone,
     TypedRead, TypedServed, TypedWrite, TypedWritten, WatchCommand, Watching, WriteCommand, Written,
 };
-use isochrone_command::{Channels, KeyVersion, RedisBatch, RedisDatabase};
+use isochrone_command::{Channels, KeyVersion, RedisBatch, RedisDatabase, ReplyBudget, SubscriptionKind, WatchReceiver};
 use isochrone_config::Mode;
 use isochrone_ident::{Key, Namespace};
 use isochrone_redis::{Command, Reply};
@@ -58,16 +61,28 @@ impl Backend for Node {
         })
     }
 
-    fn list(&self, command: ListCommand) -> BoxFuture<'_, Result<ListPage, Refusal>> {
+    fn list(&self, mut command: ListCommand) -> BoxFuture<'_, Result<ListPage, Refusal>> {
         self.components.local.traffic.count();
         Box::pin(async move {
             self.check_is_in_cluster()?;
             let view = self.components.local.view.load_full();
-            match view.namespace(&command.ns) {
-                None => Err(Refusal::NoSuchNamespace(command.ns)),
-                Some(spec) if spec.mode == Mode::Strong => self.components.strong_path.list_strong(command).await,
-                Some(spec) => self.components.reads.list(&view, spec, command).await,
+            // A long key does not fit in a URL. As a cursor, its start stands for all keys that begin with that.
+            if let Some(after) = command.after.as_ref().filter(|after| after.as_bytes().len() == Key::BYTES_MAX)
+                && self.components.local.has_format(crate::cluster::format::REDIS_LISTS)
+            {
+                let mut last = after.as_bytes().to_vec();
+                last.resize(Key::LONG_BYTES_MAX, u8::MAX);
+                command.after = Key::long(&last).ok();
             }
+            let mut page = match view.namespace(&command.ns) {
+                None => return Err(Refusal::NoSuchNamespace(command.ns)),
+                Some(spec) if spec.mode == Mode::Strong => self.components.strong_path.list_strong(command).await?,
+                Some(spec) => self.components.reads.list(&view, spec, command).await?,
+            };
+            if let Some(start) = page.next.as_ref().and_then(|next| next.as_bytes().get(..Key::BYTES_MAX)) {
+                page.next = Key::from_slice(start).ok();
+            }
+            Ok(page)
         })
     }
 
@@ -146,7 +161,36 @@ impl isochrone_command::RedisBackend for Node {
         self.components.redis.prefetch(&database.namespace, keys);
     }
 
-    fn run(&self, batch: RedisBatch) -> BoxFuture<'_, Result<Option<Vec<Reply>>, Refusal>> {
+    fn run(&self, mut batch: RedisBatch) -> BoxFuture<'_, Result<Option<Vec<Reply>>, Refusal>> {
+        if batch.is_transaction {
+            return self.run_some(batch);
+        }
+        Box::pin(async move {
+            let Some(mut replies) = self.run_some(batch.clone()).await? else { return Ok(None) };
+            let mut budget = ReplyBudget::default();
+            let mut last = 0;
+            batch.watched.clear();
+            loop {
+                budget.charge(&replies[last..]);
+                batch.commands.drain(..replies.len() - last);
+                last = replies.len();
+                let error = match budget.exceeded() {
+                    _ if batch.commands.is_empty() => return Ok(Some(replies)),
+                    Some(error) => error,
+                    None => match self.run_some(batch.clone()).await {
+                        Ok(more) => {
+                            replies.extend(more.unwrap_or_default());
+                            continue;
+                        }
+                        Err(refusal) => refusal.to_redis_reply(),
+                    },
+                };
+                replies.extend(std::iter::repeat_n(error, batch.commands.len()));
+            }
+        })
+    }
+
+    fn run_some(&self, batch: RedisBatch) -> BoxFuture<'_, Result<Option<Vec<Reply>>, Refusal>> {
         Box::pin(self.components.redis.run(batch))
     }
 
@@ -180,6 +224,44 @@ impl isochrone_command::RedisBackend for Node {
 
     fn channels(&self) -> &Channels {
         &self.components.redis.state.channels
+    }
+
+    fn client_memory(&self) -> Arc<MemoryBudget> {
+        Arc::clone(&self.components.redis.state.memory)
+    }
+
+    fn refused_commands(&self) -> Arc<RefusedCommands> {
+        Arc::clone(&self.components.redis.state.refused)
+    }
+
+    fn key_statistics(&self) -> KeyStatistics {
+        self.components.redis.statistics()
+    }
+
+    fn key_counts<'a>(&'a self, database: &'a Arc<RedisDatabase>) -> BoxFuture<'a, Option<KeyCounts>> {
+        Box::pin(self.components.redis.key_counts(database))
+    }
+
+    fn share_subscriptions(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.components.redis.share_subscriptions())
+    }
+
+    fn peer_subscriber_count(&self, ns: &Namespace, channel: &[u8]) -> usize {
+        self.components.redis.peer_subscriber_count(ns, channel)
+    }
+
+    fn peer_subscription_names(&self, ns: &Namespace, kind: SubscriptionKind) -> Vec<Bytes> {
+        self.components.redis.peer_subscription_names(ns, kind)
+    }
+
+    fn listen<'a>(&'a self, ns: &'a Namespace, listener: Weak<dyn KeyListener>) -> BoxFuture<'a, Result<(), Refusal>> {
+        Box::pin(self.components.watching.listen(ns, listener))
+    }
+
+    fn watch_namespace(&self, ns: &Namespace) -> BoxFuture<'_, Result<WatchReceiver, Refusal>> {
+        let deadline = tokio::time::Instant::now() + self.components.local.options.read_deadline;
+        let watching = self.watch(WatchCommand { ns: ns.clone(), prefix: Bytes::new(), from: None, session: None, deadline });
+        Box::pin(async move { Ok(watching.await?.news) })
     }
 }
 

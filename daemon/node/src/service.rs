@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use super::{caches, wire};
 use crate::cluster::pieces::pieces;
 use crate::components::NodeComponents;
+use crate::eventual::count::CountedKeys;
 use crate::wire::error::ExchangeError;
 use crate::wire::wire_error;
 
@@ -88,7 +89,8 @@ impl Service for PeerRouter {
                 wire::CERTIFICATES => return components.serve_certificate_call(from, body.bytes).await,
                 wire::READ => components.reads.serve_read(from, &body, deadline).await,
                 wire::LIST => components.reads.serve_list(&body, deadline).await,
-                wire::COUNT => components.reads.serve_count(&body, deadline).await,
+                wire::COUNT => components.reads.serve_count(&body, CountedKeys::All, deadline).await,
+                wire::COUNT_EXPIRING => components.reads.serve_count(&body, CountedKeys::Expiring, deadline).await,
                 wire::FETCH => components.slot_fetcher.serve_fetch(&body),
                 wire::FILLED => components.slot_fetcher.serve_fetched_slots(&body),
                 wire::PULL => components.states.serve_pull(from, &body),
@@ -134,6 +136,9 @@ impl Service for PeerRouter {
             }
             Ok(components) if service == wire::REDIS => {
                 tokio::spawn(Arc::clone(&components.redis).receive_published(channel));
+            }
+            Ok(components) if service == wire::SUBSCRIPTIONS => {
+                tokio::spawn(Arc::clone(&components.redis).receive_subscriptions(from.node, channel));
             }
             Ok(components) if service == wire::PIECES => {
                 tokio::spawn(components.serve_in_pieces(from.node, channel));

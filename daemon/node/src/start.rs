@@ -357,6 +357,7 @@ fn spawn_tasks(components: &Arc<NodeComponents>, admission: &Arc<PeerAdmission>,
     components.local.spawn(Arc::clone(&components.redis).recall_homes());
     components.local.spawn(Arc::clone(&components.redis).follow_moved_homes());
     components.local.spawn(Arc::clone(&components.redis).expire_home_locks());
+    components.local.spawn(Arc::clone(&components.redis).report_subscriptions());
     components.local.spawn(Arc::clone(&components.anti_entropy.revalidation).run());
     components.local.spawn(upkeep::sweep(Arc::clone(&components.upkeep)));
     components.local.spawn(Arc::clone(&components.operator.eraser).run());

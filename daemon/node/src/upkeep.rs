@@ -41,6 +41,7 @@ pub(crate) struct StoreUpkeep {
     pub(crate) writes: Arc<WritePath>,
     pub(crate) anti_entropy: Arc<AntiEntropy>,
     pub(crate) watching: Arc<WatchService>,
+    pub(crate) redis: Arc<crate::redis::RedisPath>,
     pub(crate) store: Store,
 }
 
@@ -112,6 +113,7 @@ async fn promise(context: &StoreUpkeep, frontier: &mut Frontier, head: Sequence)
 fn gauges(context: &StoreUpkeep, head: Sequence, trimmed: Sequence) {
     context.reads.copies.gauges();
     context.watching.watches.gauges();
+    metrics::gauge!("isochrone_redis_memory_bytes").set(context.redis.state.memory.used_bytes() as f64);
     metrics::gauge!("isochrone_node_log_backlog_operations").set((head.0 - trimmed.0.min(head.0)) as f64);
     for (peer, sequence) in lock(&context.operations.delivery).peers() {
         metrics::gauge!("isochrone_node_peer_backlog_operations", "peer" => peer.to_string()).set((head.0 - sequence.0.min(head.0)) as f64);

@@ -1,19 +1,22 @@
 //! Runs commands atomically against a keyspace.
 
+use std::collections::VecDeque;
+
 use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::commands::Command;
 use crate::effect::{Effect, Undo};
-use crate::failure::{Failure, Result, WRONG_TYPE, error};
+use crate::failure::{Failure, Result, WRONG_TYPE, error, excerpt};
 use crate::keyspace::{Keyspace, NotLoaded};
 use crate::limits::Limits;
 use crate::reply::Reply;
-use crate::script::Interpreter;
-use crate::value::{Entry, Hash, Set, SortedSet, Value};
+use crate::script::{Interpreter, RunningScript};
+use crate::value::{Entry, Hash, List, Set, SortedSet, Value};
 
 /// What recording an effect or a message costs besides its payload.
 const RECORD_OVERHEAD_BYTES: usize = 128;
+const CHANNEL_BYTES_MAX: usize = 1024;
 
 /// What a committed batch did, in order.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -32,6 +35,12 @@ pub struct Batch<'a> {
     pub(crate) interpreter: &'a Interpreter,
     pub(crate) limits: &'a Limits,
     pub(crate) now_ms: i64,
+    pub(crate) progress: BatchProgress,
+}
+
+/// What a batch has done so far. It can wait, and move to another thread, while the keyspace loads what the batch needs.
+#[derive(Default)]
+pub struct BatchProgress {
     seed: u64,
     draws: u64,
     outcome: Outcome,
@@ -39,6 +48,42 @@ pub struct Batch<'a> {
     undo: SmallVec<[Undo; 1]>,
     recorded_bytes: usize,
     reply_bytes: usize,
+    pub(crate) can_suspend: bool,
+    /// The script that waits, and where it began.
+    pub(crate) script: Option<Box<RunningScript>>,
+    script_start: Savepoint,
+}
+
+impl BatchProgress {
+    /// That of a batch which has run nothing.
+    pub fn new(seed: u64) -> Self {
+        Self { seed, can_suspend: true, ..Self::default() }
+    }
+
+    /// For a script that waits for `key`: the keys of its command, those that it will probably use next, and whether it deletes them.
+    pub fn wanted_keys(&mut self, key: &[u8]) -> (Vec<Bytes>, bool) {
+        let Some(script) = &mut self.script else { return (Vec::new(), false) };
+        let arguments: Vec<&[u8]> = script.pending.iter().map(AsRef::as_ref).collect();
+        let Ok(command) = Command::resolve(&arguments) else { return (Vec::new(), false) };
+        let mut keys: Vec<Bytes> = command.keys(&arguments).map(Bytes::copy_from_slice).collect();
+        keys.extend(script.read_ahead.after(key));
+        (keys, command.deletes())
+    }
+
+    /// Whether a script waits. Otherwise the batch can only repeat the command that lacked something.
+    pub fn has_script(&self) -> bool {
+        self.script.is_some()
+    }
+
+    /// Whether it has changed a key.
+    pub fn has_effects(&self) -> bool {
+        !self.outcome.effects.is_empty()
+    }
+
+    /// The memory of its effects, its replies and its script.
+    pub fn memory_bytes(&self) -> usize {
+        self.recorded_bytes + self.reply_bytes + self.script.as_ref().map_or(0, |script| script.memory_bytes())
+    }
 }
 
 #[derive(Clone, Copy, Default)]
@@ -51,8 +96,25 @@ struct Savepoint {
 impl<'a> Batch<'a> {
     /// `now_ms` is the time since the Unix epoch. `seed` determines what `SPOP`, `math.random` and their relatives select.
     pub fn new(keyspace: &'a mut dyn Keyspace, interpreter: &'a Interpreter, limits: &'a Limits, now_ms: i64, seed: u64) -> Self {
-        let (outcome, undo) = Default::default();
-        Self { keyspace, interpreter, limits, now_ms, seed, draws: 0, outcome, undo, recorded_bytes: 0, reply_bytes: 0 }
+        Self::resume(keyspace, interpreter, limits, now_ms, BatchProgress { seed, ..BatchProgress::default() })
+    }
+
+    /// Continues a batch, with the same keyspace and time. After [`NotLoaded`], run the same command again.
+    #[doc(hidden)]
+    pub fn resume(
+        keyspace: &'a mut dyn Keyspace,
+        interpreter: &'a Interpreter,
+        limits: &'a Limits,
+        now_ms: i64,
+        progress: BatchProgress,
+    ) -> Self {
+        Self { keyspace, interpreter, limits, now_ms, progress }
+    }
+
+    /// Leaves the changes in the keyspace, and releases it.
+    #[doc(hidden)]
+    pub fn suspend(mut self) -> BatchProgress {
+        std::mem::take(&mut self.progress)
     }
 
     /// Runs one command. `arguments` starts with its name.
@@ -68,57 +130,89 @@ impl<'a> Batch<'a> {
         if !command.accepts(arguments.len()) {
             return Ok(Reply::error(&crate::failure::wrong_arity(command.name())));
         }
-        match self.undo_on_failure(|batch| command.run(batch, arguments).and_then(|reply| batch.charge_reply(reply))) {
-            Ok(reply) => Ok(reply),
-            Err(Failure::Error(message)) => Ok(Reply::error(&message)),
-            Err(Failure::OverBudget(message)) => Ok(Reply::error(&message)),
-            Err(Failure::NotLoaded) => Err(NotLoaded),
+        let (start, result) = match self.progress.script.take() {
+            Some(script) => (self.progress.script_start, self.interpreter.resume(self, *script)),
+            None => (self.savepoint(), command.run(self, arguments)),
+        };
+        let failure = match result.and_then(|reply| self.charge_reply(reply)) {
+            Ok(reply) => return Ok(reply),
+            Err(failure) => failure,
+        };
+        if self.progress.has_script() {
+            self.progress.script_start = start;
+        } else {
+            self.roll_back(start);
+        }
+        match failure {
+            Failure::Error(message) => Ok(Reply::error(&message)),
+            Failure::OverBudget(message) => Ok(Reply::error(&message)),
+            Failure::NotLoaded => Err(NotLoaded),
         }
     }
 
     /// An upper bound on the encoded size of the successful commands' replies.
     pub fn reply_bytes(&self) -> usize {
-        self.reply_bytes
+        self.progress.reply_bytes
     }
 
     /// The approximate size of its effects and messages. It is 0 only if there are none.
     pub fn written_bytes(&self) -> usize {
-        self.recorded_bytes
+        self.progress.recorded_bytes
     }
 
     /// Keeps the changes, and returns them.
     pub fn commit(mut self) -> Outcome {
-        self.undo.clear();
-        std::mem::take(&mut self.outcome)
+        self.progress.undo.clear();
+        std::mem::take(&mut self.progress.outcome)
     }
 
     pub(crate) fn run_command(&mut self, command: &Command, arguments: &[&[u8]]) -> Result<Reply> {
-        self.undo_on_failure(|batch| command.run(batch, arguments))
+        let start = self.savepoint();
+        command.run(self, arguments).inspect_err(|_| self.roll_back(start))
     }
 
-    fn undo_on_failure(&mut self, run: impl FnOnce(&mut Self) -> Result<Reply>) -> Result<Reply> {
-        let savepoint = Savepoint { effects: self.undo.len(), messages: self.outcome.messages.len(), recorded_bytes: self.recorded_bytes };
-        run(self).inspect_err(|_| self.roll_back(savepoint))
+    fn savepoint(&self) -> Savepoint {
+        let BatchProgress { ref outcome, recorded_bytes, .. } = self.progress;
+        Savepoint { effects: outcome.effects.len(), messages: outcome.messages.len(), recorded_bytes }
+    }
+
+    /// Reports a command as not supported, and returns its error.
+    pub(crate) fn refuse(&mut self, name: &'static str, message: String) -> Failure {
+        self.keyspace.report_unsupported(name, &message);
+        message.into()
+    }
+
+    /// Fails unless the key may hold a list.
+    pub(crate) fn require_strong(&mut self, command: &'static str, key: &[u8]) -> Result<()> {
+        match self.keyspace.list_refusal(key) {
+            Some(reason) => Err(self.refuse(command, format!("ERR unsupported command '{command}' on '{}': {reason}", excerpt(key)))),
+            None => Ok(()),
+        }
     }
 
     fn roll_back(&mut self, to: Savepoint) {
-        for ((key, _), undo) in self.outcome.effects.drain(to.effects..).zip(self.undo.drain(to.effects..)).rev() {
+        for ((key, _), undo) in self.progress.outcome.effects.drain(to.effects..).zip(self.progress.undo.drain(to.effects..)).rev() {
             // Cannot fail: the key was loaded when it was written.
             if let Ok(slot) = self.keyspace.entry(&key) {
                 undo.restore(slot);
             }
         }
-        self.outcome.messages.truncate(to.messages);
-        self.recorded_bytes = to.recorded_bytes;
+        self.progress.outcome.messages.truncate(to.messages);
+        self.progress.recorded_bytes = to.recorded_bytes;
     }
 
-    /// The entry of `key`, unless it has expired.
-    pub(crate) fn get(&mut self, key: &[u8]) -> Result<Option<&Entry>> {
+    fn check_key(&self, key: &[u8]) -> Result<()> {
         if key.len() > self.limits.key_bytes {
             return Err(format!("ERR key of {} bytes exceeds the limit of {} bytes", key.len(), self.limits.key_bytes).into());
         } else if key.is_empty() && !self.limits.allows_empty_key {
             return Err(error("ERR a key must not be empty"));
         }
+        Ok(())
+    }
+
+    /// The entry of `key`, unless it has expired.
+    pub(crate) fn get(&mut self, key: &[u8]) -> Result<Option<&Entry>> {
+        self.check_key(key)?;
         if self.keyspace.entry(key)?.as_ref().is_some_and(|entry| entry.has_expired(self.now_ms)) {
             self.record(key, Effect::Expired)?;
         }
@@ -144,6 +238,10 @@ impl<'a> Batch<'a> {
 
     pub(crate) fn sorted_set(&mut self, key: &[u8]) -> Result<&SortedSet> {
         Ok(self.typed(key, |value| if let Value::SortedSet(set) = value { Some(&**set) } else { None })?.unwrap_or(SortedSet::empty()))
+    }
+
+    pub(crate) fn list(&mut self, key: &[u8]) -> Result<&VecDeque<Bytes>> {
+        Ok(self.typed(key, |value| if let Value::List(list) = value { Some(&**list) } else { None })?.unwrap_or(List::empty()).elements())
     }
 
     fn typed<T>(&mut self, key: &[u8], as_type: impl FnOnce(&Value) -> Option<&T>) -> Result<Option<&T>> {
@@ -180,19 +278,24 @@ impl<'a> Batch<'a> {
 
     /// Returns whether the key existed.
     pub(crate) fn delete(&mut self, key: &[u8]) -> Result<bool> {
-        let existed = self.exists(key)?;
+        self.check_key(key)?;
+        self.charge(key.len())?;
+        let slot = self.keyspace.entry_to_delete(key)?;
+        let existed = slot.as_ref().is_some_and(|entry| !entry.has_expired(self.now_ms));
         // Recorded even if the key is missing here, because an older write may still be on its way from another region.
-        self.record(key, Effect::Delete)?;
+        self.progress.undo.push(Effect::Delete.apply(slot));
+        self.progress.outcome.effects.push((Bytes::copy_from_slice(key), Effect::Delete));
         Ok(existed)
     }
 
     pub(crate) fn publish(&mut self, channel: &[u8], message: &[u8]) -> Result<()> {
         // Every daemon matches the channel against every subscribed pattern.
-        if channel.len() > self.limits.key_bytes {
-            return Err(format!("ERR a channel may have at most {} bytes", self.limits.key_bytes).into());
+        let bytes_max = self.limits.key_bytes.min(CHANNEL_BYTES_MAX);
+        if channel.len() > bytes_max {
+            return Err(format!("ERR a channel may have at most {bytes_max} bytes").into());
         }
         self.charge(channel.len() + message.len())?;
-        self.outcome.messages.push((Bytes::copy_from_slice(channel), Bytes::copy_from_slice(message)));
+        self.progress.outcome.messages.push((Bytes::copy_from_slice(channel), Bytes::copy_from_slice(message)));
         Ok(())
     }
 
@@ -204,29 +307,29 @@ impl<'a> Batch<'a> {
     }
 
     pub(crate) fn random(&mut self) -> u64 {
-        self.draws += 1;
-        xxhash_rust::xxh3::xxh3_64_with_seed(&self.draws.to_le_bytes(), self.seed)
+        self.progress.draws += 1;
+        xxhash_rust::xxh3::xxh3_64_with_seed(&self.progress.draws.to_le_bytes(), self.progress.seed)
     }
 
     fn record(&mut self, key: &[u8], effect: Effect) -> Result<()> {
         self.charge(key.len() + effect.payload_bytes())?;
-        self.undo.push(effect.apply(self.keyspace.entry(key)?));
-        self.outcome.effects.push((Bytes::copy_from_slice(key), effect));
+        self.progress.undo.push(effect.apply(self.keyspace.entry(key)?));
+        self.progress.outcome.effects.push((Bytes::copy_from_slice(key), effect));
         Ok(())
     }
 
     fn charge_reply(&mut self, reply: Reply) -> Result<Reply> {
-        let bytes = self.reply_bytes + reply.encoded_bytes_max();
+        let bytes = self.progress.reply_bytes + reply.encoded_bytes_max();
         if bytes > self.limits.reply_bytes {
             return Err(format!("ERR the replies of a command or transaction may have at most {} bytes", self.limits.reply_bytes).into());
         }
-        self.reply_bytes = bytes;
+        self.progress.reply_bytes = bytes;
         Ok(reply)
     }
 
     fn charge(&mut self, bytes: usize) -> Result<()> {
-        self.recorded_bytes += bytes + RECORD_OVERHEAD_BYTES;
-        if self.recorded_bytes > self.limits.batch_bytes {
+        self.progress.recorded_bytes += bytes + RECORD_OVERHEAD_BYTES;
+        if self.progress.recorded_bytes > self.limits.batch_bytes {
             let limit = self.limits.batch_bytes;
             return Err(Failure::OverBudget(format!("ERR a command, transaction or script may write at most {limit} bytes")));
         }
@@ -236,7 +339,7 @@ impl<'a> Batch<'a> {
 
 impl Drop for Batch<'_> {
     fn drop(&mut self) {
-        if !self.undo.is_empty() {
+        if !self.progress.undo.is_empty() {
             self.roll_back(Savepoint::default());
         }
     }

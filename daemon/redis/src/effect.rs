@@ -75,6 +75,15 @@ pub enum Effect {
     /// Changes nothing here. The command was meant for contents that the keyspace [may have lost](crate::Keyspace::may_have_lost), so
     /// other replicas must drop them.
     Disown,
+    /// Replaces consecutive elements of a list.
+    Splice {
+        /// The position of the first.
+        index: usize,
+        /// Their number.
+        removed: usize,
+        /// What takes their place.
+        inserted: Vec<Bytes>,
+    },
 }
 
 /// The state that an effect replaced. Elements are restored one by one, so a write never copies its collection.
@@ -85,6 +94,8 @@ pub(crate) enum Undo {
     Element(Bytes, Previous),
     /// The last element was removed, which left this empty entry.
     LastElement(Entry, Bytes, Previous),
+    /// The position and the number of the inserted elements, and those that they replaced.
+    Splice(usize, usize, Vec<Bytes>),
 }
 
 #[derive(Debug)]
@@ -132,6 +143,13 @@ impl Effect {
                 }
                 _ => create(slot, Value::SortedSet(Arc::new([(member.clone(), *score)].into_iter().collect()))),
             },
+            Self::Splice { index, removed, inserted } => match slot {
+                Some(Entry { value: Value::List(list), .. }) if list.elements().len() + inserted.len() > *removed => {
+                    Undo::Splice(*index, inserted.len(), Arc::make_mut(list).splice(*index, *removed, inserted))
+                }
+                _ if inserted.is_empty() => Undo::Entry(slot.take()),
+                _ => create(slot, Value::List(Arc::new(inserted.iter().cloned().collect()))),
+            },
             Self::Remove(name) => {
                 let previous = slot.as_mut().map_or(Previous::Absent, |entry| remove(&mut entry.value, name));
                 match slot.take_if(|entry| entry.value.element_count() == 0) {
@@ -147,6 +165,7 @@ impl Effect {
             Self::Replace(entry) => entry.value.payload_bytes(),
             Self::Delete | Self::Expired | Self::Disown | Self::SetExpiry(_) => 0,
             Self::Increment { result, .. } => result.len(),
+            Self::Splice { inserted, .. } => inserted.iter().map(|element| size_of::<Bytes>() + element.len()).sum(),
             Self::SetField { field, value } | Self::IncrementField { field, result: value, .. } => field.len() + value.len(),
             Self::AddMember(name)
             | Self::Remove(name)
@@ -157,7 +176,11 @@ impl Effect {
 
     /// Whether the effect can make a value larger. The others are allowed on a value that is over a limit.
     pub(crate) fn can_grow(&self) -> bool {
-        !matches!(self, Self::Delete | Self::Expired | Self::Disown | Self::SetExpiry(_) | Self::Remove(_))
+        match self {
+            Self::Delete | Self::Expired | Self::Disown | Self::SetExpiry(_) | Self::Remove(_) => false,
+            Self::Splice { inserted, .. } => !inserted.is_empty(),
+            _ => true,
+        }
     }
 }
 
@@ -167,7 +190,7 @@ fn create(slot: &mut Option<Entry>, value: Value) -> Undo {
 
 fn remove(value: &mut Value, name: &[u8]) -> Previous {
     let previous = match value {
-        Value::String(_) => None,
+        Value::String(_) | Value::List(_) => None,
         Value::Hash(hash) => Arc::make_mut(hash).remove(name).map(Previous::Field),
         Value::Set(set) => Arc::make_mut(set).remove(name).then_some(Previous::Member),
         Value::SortedSet(set) => Arc::make_mut(set).remove(name).map(Previous::Score),
@@ -190,7 +213,10 @@ impl Undo {
                 (Previous::Score(score), Value::SortedSet(set)) => _ = Arc::make_mut(set).insert(name, score),
                 (_, value) => drop(remove(value, &name)),
             },
-            (Self::Expiry(_) | Self::Element(..), None) => {}
+            (Self::Splice(index, count, removed), Some(Entry { value: Value::List(list), .. })) => {
+                Arc::make_mut(list).splice(index, count, &removed);
+            }
+            (Self::Expiry(_) | Self::Element(..), None) | (Self::Splice(..), _) => {}
         }
     }
 }

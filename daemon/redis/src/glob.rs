@@ -76,6 +76,6 @@ fn match_class(mut class: &[u8], byte: u8) -> (bool, &[u8]) {
 }
 
 /// The bytes with which every match starts.
-pub(crate) fn literal_prefix(pattern: &[u8]) -> &[u8] {
+pub fn literal_prefix(pattern: &[u8]) -> &[u8] {
     &pattern[..pattern.iter().position(|byte| b"*?[\\".contains(byte)).unwrap_or(pattern.len())]
 }

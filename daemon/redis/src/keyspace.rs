@@ -25,6 +25,32 @@ pub trait Keyspace {
     /// The entry of `key`, expired or not. Once this has succeeded for a key, it must succeed until the batch ends.
     fn entry(&mut self, key: &[u8]) -> Result<&mut Option<Entry>, NotLoaded>;
 
+    /// Like [`entry`](Self::entry), for a key that is about to be deleted. The value may be wrong, if that saves loading it.
+    #[doc(hidden)]
+    fn entry_to_delete(&mut self, key: &[u8]) -> Result<&mut Option<Entry>, NotLoaded> {
+        self.entry(key)
+    }
+
+    /// Why a key may not hold a list or be waited for, if that is so.
+    #[doc(hidden)]
+    fn list_refusal(&self, _key: &[u8]) -> Option<&'static str> {
+        None
+    }
+
+    /// The size of a loaded key's record before the batch changed it.
+    #[doc(hidden)]
+    fn stored_bytes(&self, _key: &[u8]) -> usize {
+        0
+    }
+
+    /// Called when a command fails because Isochrone lacks it.
+    #[doc(hidden)]
+    fn report_unsupported(&self, _command: &'static str, _error: &str) {}
+
+    /// Called when a script calls a name that Redis 7.0 does not have either.
+    #[doc(hidden)]
+    fn report_unknown(&self, _name: &[u8]) {}
+
     /// Whether other replicas may have contents of a loaded key that this keyspace has evicted.
     fn may_have_lost(&self, _key: &[u8]) -> bool {
         false
@@ -36,6 +62,12 @@ pub trait Keyspace {
     /// Like [`scan`](Self::scan), for a caller that ignores the types. They may be wrong, if that saves reading each key.
     fn scan_names(&mut self, prefix: &[u8], cursor: u64, count: usize, now_ms: i64) -> Result<ScanPage, NotLoaded> {
         self.scan(prefix, cursor, count, now_ms)
+    }
+
+    /// Like [`scan_names`](Self::scan_names). It may leave out keys that do not match `pattern`, which count all the same.
+    #[doc(hidden)]
+    fn scan_matching(&mut self, pattern: &[u8], cursor: u64, count: usize, now_ms: i64) -> Result<ScanPage, NotLoaded> {
+        self.scan_names(crate::glob::literal_prefix(pattern), cursor, count, now_ms)
     }
 
     /// The number of keys.

@@ -8,7 +8,7 @@
 //!
 //! A [`Batch`] runs commands against a [`Keyspace`] and records what they did. A single command, the body of `MULTI` and a Lua script
 //! are all batches. If a command needs a key that the caller has not loaded, the caller drops the batch, which undoes it, loads the
-//! key and starts again. Commands that concern the connection or the server, such as `HELLO` and `SELECT`, are the caller's job.
+//! key and starts again. The node suspends the batch instead. Commands that concern the connection or the server, such as `HELLO` and `SELECT`, are the caller's job.
 
 mod batch;
 mod commands;
@@ -33,4 +33,12 @@ pub use number::parse_integer;
 pub use reply::{Protocol, Reply};
 pub use request::{ProtocolError, Request, RequestParser, peek_keys};
 pub use script::{Interpreter, InterpreterError, ScriptCache};
-pub use value::{Entry, Hash, Set, SortedSet, Value, ValueType};
+pub use value::{Entry, Hash, List, Set, SortedSet, Value, ValueType};
+
+/// Plumbing for the node and the listener. It is unsupported, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::batch::BatchProgress;
+    pub use crate::commands::unsupported::{UNSUPPORTED_COMMANDS, unsupported_command};
+    pub use crate::glob::literal_prefix;
+}

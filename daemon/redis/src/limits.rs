@@ -26,7 +26,7 @@ pub struct Limits {
     pub script_bytes: usize,
     /// The Lua instructions of one script. A step of pattern matching counts as one.
     pub script_instructions: u64,
-    /// The running time of one script. Instructions alone do not bound it, because one instruction can copy megabytes.
+    /// The processor time of one script, to which each command adds 10 µs. Instructions alone do not bound it, because one instruction can copy megabytes.
     pub script_time: Duration,
     /// The memory of a Lua interpreter, and the size of a script's reply.
     pub script_memory_bytes: usize,

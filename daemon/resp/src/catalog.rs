@@ -2,9 +2,9 @@
 
 use std::fmt::Write;
 
+use isochrone_command::internal::RefusedCommands;
+use isochrone_redis::internal::{UNSUPPORTED_COMMANDS, unsupported_command};
 use isochrone_redis::{Command, Reply};
-
-use crate::meters::count_unsupported;
 
 /// A command that concerns the connection or the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,6 +19,7 @@ pub(crate) enum ServerVerb {
     FlushDb,
     Hello,
     Info,
+    Latency,
     Multi,
     PatternSubscribe,
     PubSub,
@@ -26,6 +27,7 @@ pub(crate) enum ServerVerb {
     Quit,
     Reset,
     Select,
+    SlowLog,
     Subscribe,
     Unsubscribe,
     Unwatch,
@@ -56,6 +58,7 @@ pub(crate) static SERVER_COMMANDS: &[ServerCommand] = &[
     server("flushdb", -1, ServerVerb::FlushDb),
     server("hello", -1, ServerVerb::Hello),
     server("info", -1, ServerVerb::Info),
+    server("latency", -2, ServerVerb::Latency),
     server("multi", 1, ServerVerb::Multi),
     server("psubscribe", -2, ServerVerb::PatternSubscribe),
     server("pubsub", -2, ServerVerb::PubSub),
@@ -63,6 +66,7 @@ pub(crate) static SERVER_COMMANDS: &[ServerCommand] = &[
     server("quit", -1, ServerVerb::Quit),
     server("reset", 1, ServerVerb::Reset),
     server("select", 2, ServerVerb::Select),
+    server("slowlog", -2, ServerVerb::SlowLog),
     server("subscribe", -2, ServerVerb::Subscribe),
     server("unsubscribe", -1, ServerVerb::Unsubscribe),
     server("unwatch", 1, ServerVerb::Unwatch),
@@ -70,39 +74,23 @@ pub(crate) static SERVER_COMMANDS: &[ServerCommand] = &[
     server("watch", -2, ServerVerb::Watch),
 ];
 
-/// The other commands of Redis 7.0, by family.
-const UNSUPPORTED: &[(&str, &str)] = &[
-    ("lists", "lindex linsert llen lmove lmpop lpop lpos lpush lpushx lrange lrem lset ltrim rpop rpoplpush rpush rpushx sort sort_ro"),
-    ("blocking commands", "blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin"),
-    ("streams", "xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim"),
-    ("bit operations and LCS", "bitcount bitfield bitfield_ro bitop bitpos getbit lcs setbit"),
-    (
-        "geospatial indexes",
-        "geoadd geodist geohash geopos georadius georadius_ro georadiusbymember georadiusbymember_ro geosearch geosearchstore",
-    ),
-    ("HyperLogLogs", "pfadd pfcount pfdebug pfmerge pfselftest"),
-    ("functions", "fcall fcall_ro function"),
-    ("Redis Cluster and replication", "asking cluster failover psync readonly readwrite replconf replicaof role slaveof sync"),
-    ("sharded channels", "spublish ssubscribe sunsubscribe"),
-    ("moving and inspecting keys", "dump migrate move object restore swapdb"),
-    ("server administration", "acl bgrewriteaof bgsave debug lastsave latency lolwut memory module monitor save shutdown slowlog"),
-];
-
 /// How supported commands differ from Redis, beyond what the manual says of all commands.
 const NOTES: &[(&str, &str)] = &[
     ("auth", "the password is a token; the user name is ignored"),
-    ("client", "`ID`, `GETNAME`, `SETNAME`, `SETINFO` and `INFO`"),
+    ("client", "`ID`, `GETNAME`, `SETNAME`, `SETINFO`, `INFO`, `LIST`, `TRACKING`, `TRACKINGINFO`, `CACHING` and `GETREDIR`"),
     ("command", "also `COUNT`, `INFO`, `LIST` and `GETKEYS`; `DOCS` is empty"),
-    ("config", "only `GET`"),
+    ("config", "`GET`, and `SET` of `notify-keyspace-events` and `slowlog-log-slower-than`"),
     ("copy", "without `DB`"),
     ("dbsize", "lists every key, unless the database is evictable and has no strong keys"),
     ("flushall", "flushes every mapped database"),
-    ("info", "no keyspace statistics; `maxmemory_policy` is that of the selected database"),
-    ("publish", "counts the subscribers of one daemon"),
-    ("pubsub", "`CHANNELS`, `NUMSUB` and `NUMPAT`, for this daemon"),
+    ("info", "`maxmemory_policy` is that of the selected database"),
+    ("latency", "reports nothing, as if its monitor were off"),
+    ("memory", "only `USAGE`"),
+    ("pubsub", "`CHANNELS`, `NUMSUB` and `NUMPAT`"),
     ("randomkey", "selects among the first 1,000 keys"),
     ("scan", "a cursor is valid while the daemon that issued it runs"),
     ("script", "`LOAD`, `EXISTS`, `FLUSH` and `KILL`, for this daemon"),
+    ("slowlog", "`GET`, `LEN` and `RESET`, for this daemon; includes waits for other daemons"),
     ("wait", "waits at most 10 s; covers the writes of all clients of this daemon"),
 ];
 
@@ -119,6 +107,10 @@ impl Resolved {
             Self::Data(command) => command.name(),
             Self::Server(command) => command.name,
         }
+    }
+
+    pub(crate) const fn verb(self) -> Option<ServerVerb> {
+        if let Self::Server(command) = self { Some(command.verb) } else { None }
     }
 
     /// Its position among all commands.
@@ -154,11 +146,20 @@ pub(crate) fn resolve(arguments: &[&[u8]]) -> Result<Resolved, Reply> {
             Err(wrong_arity(command.name))
         };
     }
-    let unsupported = UNSUPPORTED.iter().find_map(|(family, names)| Some((family, names.split(' ').find(|name| is_named(name))?)));
-    count_unsupported(unsupported.map_or("unknown", |(_, name)| name));
-    match unsupported {
-        Some((family, name)) => Err(Reply::error(&format!("ERR unsupported command '{name}': Isochrone does not offer {family}"))),
+    match unsupported_command(arguments[0]) {
+        Some((_, error)) => Err(Reply::error(&error)),
         None => Command::resolve(arguments).map(Resolved::Data),
+    }
+}
+
+/// Records a rejected call, if Isochrone lacks its command.
+pub(crate) fn report_if_missing(name: &[u8], refused: &RefusedCommands) {
+    let is_known =
+        Command::named(name).is_some() || SERVER_COMMANDS.iter().any(|command| name.eq_ignore_ascii_case(command.name.as_bytes()));
+    match unsupported_command(name) {
+        _ if is_known => {}
+        Some((name, error)) => refused.unsupported(name, &error),
+        None => refused.unknown(name),
     }
 }
 
@@ -173,12 +174,14 @@ pub fn command_reference() -> String {
             Resolved::Data(command) if command.may_write() => "write",
             Resolved::Data(_) => "read",
         };
-        let note = NOTES.iter().find(|(name, _)| *name == command.name()).map_or("", |(_, note)| note);
+        let note = NOTES.iter().find(|(name, _)| *name == command.name()).map(|(_, note)| *note);
+        let is_for_strong_keys = matches!(command, Resolved::Data(command) if command.needs_strong_keys());
+        let note = note.unwrap_or(if is_for_strong_keys { "only on [strong keys](redis.md#lists)" } else { "" });
         let _ = writeln!(text, "| `{}` | {kind} | {note} |", command.name().to_uppercase());
     }
     text += "\n## Not supported\n\nThese fail with `ERR unsupported command`, and are counted by name in `isochrone_redis_unsupported_total`.\n\n";
     text += "| family | commands |\n|---|---|\n";
-    for (family, names) in UNSUPPORTED {
+    for (family, names) in UNSUPPORTED_COMMANDS {
         let _ = writeln!(text, "| {family} | `{}` |", names.to_uppercase().replace(' ', "`, `"));
     }
     text
@@ -196,7 +199,7 @@ mod tests {
         assert!(indexes.into_iter().eq(0..all.len()));
         let mut names: Vec<&str> = all.iter().map(|command| command.name()).collect();
         assert!(NOTES.iter().all(|(name, _)| names.contains(name)));
-        names.extend(UNSUPPORTED.iter().flat_map(|(_, names)| names.split(' ')));
+        names.extend(UNSUPPORTED_COMMANDS.iter().flat_map(|(_, names)| names.split(' ')));
         names.sort_unstable();
         assert_eq!(names.windows(2).find(|pair| pair[0] == pair[1]), None);
     }

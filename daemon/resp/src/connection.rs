@@ -1,14 +1,18 @@
 //! Moves bytes between a socket and its [`Session`].
 //!
 //! It keeps reading while replies wait to be sent, because many clients send a whole pipeline before they read. Commands pause at
-//! `redis.output_bytes` of unsent replies, and reading pauses at the size of the largest request.
+//! `redis.output_bytes` of unsent replies, and reading pauses at the size of the largest request. Both pause earlier while the memory
+//! budget is used up (R8).
 
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use isochrone_command::internal::{MemoryBudget, UNCHARGED_BYTES};
 use isochrone_edge::ConnectionMeter;
 use isochrone_edge::serving::Phase;
 use isochrone_redis::Limits;
@@ -16,11 +20,14 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::connection_memory::{ConnectionMemory, FREE_BUFFER_BYTES};
+use crate::meters::count_disconnect;
+use crate::service::RedisService;
 use crate::session::Session;
 
 /// The free space for one read.
 const READ_BYTES: usize = 16 << 10;
-/// An empty buffer keeps at most this much memory.
+/// An empty buffer keeps at most this much memory, and only while less than a quarter of the budget is in use.
 const IDLE_BUFFER_BYTES: usize = 128 << 10;
 /// How long the last replies may take before the connection is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,14 +44,21 @@ impl Buffer {
         &self.bytes[self.start..]
     }
 
+    /// The end of a large buffer has not been touched yet.
+    fn memory_bytes(&self) -> usize {
+        self.bytes.capacity().min(self.bytes.len() + IDLE_BUFFER_BYTES)
+    }
+
     /// Moves the rest to the front only once that is at most half of the buffer, so that the total cost is linear.
-    fn consume(&mut self, count: usize) {
+    fn consume(&mut self, count: usize, budget: &MemoryBudget) {
         self.start += count;
-        if self.start >= self.bytes.len() - self.start {
-            self.bytes.drain(..std::mem::take(&mut self.start));
-            if self.bytes.is_empty() && self.bytes.capacity() > IDLE_BUFFER_BYTES {
-                self.bytes = Vec::new();
-            }
+        if self.start == 0 || self.start < self.bytes.len() - self.start {
+            return;
+        }
+        self.bytes.drain(..std::mem::take(&mut self.start));
+        let capacity = self.bytes.capacity();
+        if capacity > READ_BYTES && (capacity > IDLE_BUFFER_BYTES || budget.used_bytes() > budget.bytes_max() / 4) {
+            self.bytes.shrink_to_fit();
         }
     }
 }
@@ -52,7 +66,9 @@ impl Buffer {
 struct Connection<'a, S> {
     stream: S,
     session: Session,
+    service: Arc<RedisService>,
     meter: &'a ConnectionMeter,
+    memory: ConnectionMemory,
     input: Buffer,
     output: Buffer,
     /// Whether the input has no complete request.
@@ -63,6 +79,13 @@ struct Connection<'a, S> {
     needs_flush: bool,
 }
 
+/// What a connection has to do next.
+#[derive(Default)]
+struct Readiness {
+    can_process: bool,
+    can_deliver: bool,
+}
+
 /// Serves a client until it disconnects. While the listener drains, the connection closes as soon as it is between requests.
 pub(crate) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
@@ -70,8 +93,19 @@ pub(crate) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     meter: &ConnectionMeter,
     phase: watch::Receiver<Phase>,
 ) {
-    let (input, output) = Default::default();
-    let mut connection = Connection { stream, session, meter, input, output, needs_input: true, has_ended: false, needs_flush: false };
+    let service = Arc::clone(&session.client.service);
+    let mut connection = Connection {
+        stream,
+        session,
+        memory: ConnectionMemory::new(&service),
+        service,
+        meter,
+        input: Buffer::default(),
+        output: Buffer::default(),
+        needs_input: true,
+        has_ended: false,
+        needs_flush: false,
+    };
     if let Err(error) = connection.run(phase).await {
         tracing::debug!(%error, "a Redis connection failed");
     }
@@ -79,14 +113,32 @@ pub(crate) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
     async fn run(&mut self, mut phase: watch::Receiver<Phase>) -> io::Result<()> {
-        let output_max = self.session.client.service.options.output_bytes;
         let mut draining = pin!(async move { phase.wait_for(|phase| *phase != Phase::Serving).await.map(drop) });
         let mut is_draining = false;
         loop {
-            if !self.needs_input && self.output.pending().len() < output_max {
+            let is_between_requests = self.input.pending().is_empty() && self.session.client.transaction.is_none();
+            let is_blocked = self.session.client.blocked.is_some();
+            if (self.has_ended && (self.needs_input || is_blocked)) || (is_draining && (is_between_requests || is_blocked)) {
+                return self.close().await;
+            }
+            let ready = poll_fn(|context| {
+                let transferred = self.poll_transfer(context);
+                if transferred.is_pending() && !is_draining && draining.as_mut().poll(context).is_ready() {
+                    is_draining = true;
+                    return Poll::Ready(Ok(Readiness::default()));
+                }
+                transferred
+            });
+            let ready = ready.await?;
+            if ready.can_process {
+                self.session.client.buffered = (self.input.pending().len(), self.output.pending().len());
                 let progress = self.session.process(self.input.pending(), &mut self.output.bytes).await;
-                self.input.consume(progress.consumed);
+                self.input.consume(progress.consumed, &self.service.memory);
                 self.needs_input = progress.needs_input;
+                if progress.consumed > 0 {
+                    self.memory.record_request();
+                }
+                self.charge_buffers();
                 if progress.must_close {
                     return self.close().await;
                 } else if !progress.needs_input {
@@ -94,58 +146,97 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
                     tokio::task::yield_now().await;
                 }
             }
-            if let Some(mailbox) = &self.session.client.subscriber.mailbox
-                && (self.output.pending().is_empty() || mailbox.has_overflowed())
-                && !self.session.deliver_messages(&mut self.output.bytes)
-            {
+            if ready.can_deliver && !self.session.deliver_messages(&mut self.output.bytes) {
                 return Ok(());
             }
-            let is_between_requests = self.input.pending().is_empty() && self.session.client.transaction.is_none();
-            if self.needs_input && (self.has_ended || (is_draining && is_between_requests)) {
-                return self.close().await;
-            }
-            poll_fn(|context| {
-                let transferred = self.poll_transfer(context, output_max);
-                if transferred.is_pending() && !is_draining && draining.as_mut().poll(context).is_ready() {
-                    is_draining = true;
-                    return Poll::Ready(Ok(()));
-                }
-                transferred
-            })
-            .await?;
         }
     }
 
+    fn charge_buffers(&mut self) {
+        self.memory.charge(self.input.memory_bytes() + self.output.memory_bytes());
+    }
+
     /// Writes and reads what it can. Ready once the session has something to do.
-    fn poll_transfer(&mut self, context: &mut Context<'_>, output_max: usize) -> Poll<io::Result<()>> {
+    fn poll_transfer(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Readiness>> {
+        self.poll_write(context)?;
+        let unsent = self.output.pending().len();
+        // Clients that read slowly leave half of the budget to the others.
+        let RedisService { options, memory, .. } = &*self.service;
+        let has_capacity = unsent == 0 || (unsent < options.output_bytes && memory.used_bytes() < memory.bytes_max() / 2);
+        let may_process = has_capacity && self.session.client.poll_unblocked(context).is_ready();
+        while !self.has_ended && (self.needs_input || !may_process) && self.input.pending().len() <= Limits::default().request_bytes {
+            let is_small = self.input.bytes.len() + READ_BYTES <= FREE_BUFFER_BYTES;
+            if !is_small && self.memory.poll_room(context, READ_BYTES, self.needs_input && unsent == 0).is_pending() {
+                break;
+            }
+            self.input.bytes.reserve(READ_BYTES);
+            let Poll::Ready(read) = pin!(self.stream.read_buf(&mut self.input.bytes)).poll(context)? else { break };
+            self.meter.received.increment(read as u64);
+            self.service.meters.received_bytes.fetch_add(read as u64, Ordering::Relaxed);
+            self.memory.record_transfer(read);
+            self.has_ended = read == 0;
+            self.needs_input = false;
+            self.charge_buffers();
+        }
+        self.charge_buffers();
+        let ready = Readiness { can_process: may_process && !self.needs_input, can_deliver: self.poll_messages(context).is_ready() };
+        if self.has_ended && self.session.client.blocked.is_some() {
+            // It must not pop an element that no client would get.
+            return Poll::Ready(Ok(Readiness::default()));
+        }
+        let held_bytes = self.input.pending().len() + unsent + self.session.client.transaction.as_ref().map_or(0, |queued| queued.bytes);
+        if self.memory.poll_stalled(context, held_bytes, unsent > 0).is_ready() {
+            tracing::warn!(
+                bytes = held_bytes,
+                "disconnected a stalled Redis client, because others need its share of `redis.memory_bytes`"
+            );
+            count_disconnect("memory");
+            return Poll::Ready(Err(io::ErrorKind::OutOfMemory.into()));
+        }
+        if ready.can_process || ready.can_deliver { Poll::Ready(Ok(ready)) } else { Poll::Pending }
+    }
+
+    fn poll_write(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         while !self.output.pending().is_empty()
             && let Poll::Ready(written) = Pin::new(&mut self.stream).poll_write(context, self.output.pending())?
         {
             if written == 0 {
-                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+                return Err(io::ErrorKind::WriteZero.into());
             }
             self.meter.sent.increment(written as u64);
-            self.output.consume(written);
+            self.service.meters.sent_bytes.fetch_add(written as u64, Ordering::Relaxed);
+            self.memory.record_transfer(written);
+            self.output.consume(written, &self.service.memory);
             self.needs_flush = true;
         }
         self.needs_flush = self.needs_flush && Pin::new(&mut self.stream).poll_flush(context)?.is_pending();
-        let can_process = self.output.pending().len() < output_max;
-        while !self.has_ended && (self.needs_input || !can_process) && self.input.pending().len() <= Limits::default().request_bytes {
-            self.input.bytes.reserve(READ_BYTES);
-            let Poll::Ready(read) = pin!(self.stream.read_buf(&mut self.input.bytes)).poll(context)? else { break };
-            self.meter.received.increment(read as u64);
-            (self.has_ended, self.needs_input) = (read == 0, false);
+        Ok(())
+    }
+
+    /// Ready once messages can be delivered, or the subscriber must be disconnected.
+    fn poll_messages(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let is_flushed = self.output.pending().is_empty();
+        if self.session.client.poll_invalidations(context, is_flushed).is_ready() {
+            return Poll::Ready(());
         }
-        let mailbox = self.session.client.subscriber.mailbox.as_ref();
-        let has_messages = mailbox.is_some_and(|mailbox| mailbox.poll_ready(context, self.output.pending().is_empty()).is_ready());
-        if (can_process && !self.needs_input) || has_messages { Poll::Ready(Ok(())) } else { Poll::Pending }
+        let Some(mailbox) = &self.session.client.subscriber.mailbox else { return Poll::Pending };
+        if is_flushed && self.input.pending().is_empty() {
+            self.memory.record_request();
+        }
+        std::task::ready!(mailbox.poll_ready(context, is_flushed));
+        let bytes = mailbox.next_bytes();
+        if bytes > UNCHARGED_BYTES { self.memory.poll_room(context, bytes, true) } else { Poll::Ready(()) }
     }
 
     /// Sends the last replies. It then discards input until the client closes, because a reset would destroy them.
     async fn close(&mut self) -> io::Result<()> {
+        self.session.client.blocked = None;
         while !self.output.pending().is_empty() {
             let written = timeout(CLOSE_TIMEOUT, self.stream.write(self.output.pending())).await??;
-            self.output.consume(if written == 0 { return Ok(()) } else { written });
+            if written == 0 {
+                return Ok(());
+            }
+            self.output.consume(written, &self.service.memory);
         }
         timeout(CLOSE_TIMEOUT, self.stream.shutdown()).await??;
         if self.session.client.must_close {

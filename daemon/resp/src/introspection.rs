@@ -1,41 +1,20 @@
-//! `INFO`, `CONFIG GET` and `COMMAND`: what clients request to find out about the server.
+//! `CONFIG` and `COMMAND`: what clients request to find out about the server.
 
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use isochrone_command::MemoryUsage;
 use isochrone_redis::{Command, Limits, Reply, glob_matches};
 
 use crate::catalog::Resolved;
-use crate::server_commands::{bad_subcommand, keyword, text};
+use crate::notifications::EVENT_FLAGS;
+use crate::server_commands::{integer, keyword, text};
 use crate::session::Client;
 
 /// The release whose commands and replies are implemented. Clients choose their commands by it.
 pub(crate) const REDIS_VERSION: &str = "7.0.15";
 
-pub(crate) fn info(client: &Client, arguments: &[&[u8]]) -> Reply {
-    let service = &client.service;
-    let (closed, opened) = (service.closed.load(Ordering::Relaxed), service.opened.load(Ordering::Relaxed));
-    let (uptime, version) = (service.started.elapsed().as_secs(), env!("CARGO_PKG_VERSION"));
-    let server = format!("redis_version:{REDIS_VERSION} isochrone_version:{version} redis_mode:standalone uptime_in_seconds:{uptime}");
-    let MemoryUsage { used_bytes, bytes_max } = service.backend.memory_usage();
-    let sections = [
-        ("Server", server),
-        ("Clients", format!("connected_clients:{} maxclients:{} blocked_clients:0", opened - closed, service.options.connections_max)),
-        ("Memory", format!("used_memory:{used_bytes} maxmemory:{bytes_max} maxmemory_policy:{}", eviction_policy(client))),
-        ("Persistence", "loading:0".to_owned()),
-        ("Stats", format!("total_connections_received:{opened}")),
-        ("Replication", "role:master connected_slaves:0".to_owned()),
-        ("Cluster", "cluster_enabled:0".to_owned()),
-    ];
-    let requested: Vec<String> = arguments.iter().map(|argument| keyword(argument)).collect();
-    let is_all = requested.is_empty() || requested.iter().any(|name| matches!(name.as_str(), "all" | "default" | "everything"));
-    let sections = sections.iter().filter(|(name, _)| is_all || requested.contains(&name.to_lowercase()));
-    text(sections.map(|(name, fields)| format!("# {name}\r\n{}\r\n", fields.replace(' ', "\r\n"))).collect::<Vec<_>>().join("\r\n"))
-}
-
 /// The nearest of Redis' policies. Libraries check it before they store what must not be evicted, such as the keys of a cache tag.
-fn eviction_policy(client: &Client) -> &'static str {
+pub(crate) fn eviction_policy(client: &Client) -> &'static str {
     let backend = &client.service.backend;
     match &client.database {
         Some(database) if backend.evicts_only_expiring(database) => "volatile-lru",
@@ -45,26 +24,54 @@ fn eviction_policy(client: &Client) -> &'static str {
 }
 
 pub(crate) fn config(client: &Client, arguments: &[&[u8]]) -> Result<Reply, Reply> {
-    let ("get", patterns @ [_, ..]) = (keyword(arguments[0]).as_str(), &arguments[1..]) else {
-        return Err(bad_subcommand("config", arguments[0], &["get"]));
+    match (keyword(arguments[0]).as_str(), &arguments[1..]) {
+        ("get", patterns @ [_, ..]) => Ok(config_get(client, patterns)),
+        ("set", pairs @ [_, _, ..]) if pairs.len() % 2 == 0 => {
+            pairs.chunks(2).try_for_each(|pair| config_set(client, pair[0], pair[1]))?;
+            Ok(Reply::OK)
+        }
+        _ => Err(client.bad_subcommand("config", arguments[0], &["get", "set"])),
+    }
+}
+
+fn config_set(client: &Client, name: &[u8], value: &[u8]) -> Result<(), Reply> {
+    let reason = match keyword(name).as_str() {
+        "slowlog-log-slower-than" => {
+            client.require_all_writes()?;
+            client.service.slow_log.threshold_micros.store(integer(value)?, Ordering::Relaxed);
+            return Ok(());
+        }
+        // Notifications are always on for their subscribers.
+        "notify-keyspace-events" if value.iter().all(|flag| *flag == b'A' || EVENT_FLAGS.as_bytes().contains(flag)) => return Ok(()),
+        "notify-keyspace-events" => "the only keyspace events are set, del and expired, whose flags are K, E, A, g, $ and x",
+        _ => "Isochrone's settings are in its node file and its cluster file",
     };
+    let error = format!("ERR CONFIG SET {} is not supported: {reason}", keyword(name));
+    client.service.refused.unsupported_subcommand("config", b"set", &error);
+    Err(Reply::error(&error))
+}
+
+fn config_get(client: &Client, patterns: &[&[u8]]) -> Reply {
     let databases = client.service.databases().iter().map(|database| u64::from(database.number) + 1).max().unwrap_or(0);
     let parameters = [
         ("appendonly", "no".to_owned()),
         ("databases", databases.to_string()),
         ("maxclients", client.service.options.connections_max.to_string()),
         ("maxmemory", client.service.backend.memory_usage().bytes_max.to_string()),
+        ("maxmemory-clients", client.service.memory.bytes_max().to_string()),
         ("maxmemory-policy", eviction_policy(client).to_owned()),
-        ("notify-keyspace-events", String::new()),
+        ("notify-keyspace-events", EVENT_FLAGS.to_owned()),
         ("proto-max-bulk-len", Limits::default().request_bytes.to_string()),
         ("save", String::new()),
+        ("slowlog-log-slower-than", client.service.slow_log.threshold_micros.load(Ordering::Relaxed).to_string()),
+        ("slowlog-max-len", crate::slowlog::ENTRIES_MAX.to_string()),
         ("timeout", "0".to_owned()),
     ];
     let is_requested = |name: &str| patterns.iter().any(|pattern| glob_matches(keyword(pattern).as_bytes(), name.as_bytes()));
-    Ok(Reply::Map(parameters.into_iter().filter(|(name, _)| is_requested(name)).map(|(name, value)| (text(name), text(value))).collect()))
+    Reply::Map(parameters.into_iter().filter(|(name, _)| is_requested(name)).map(|(name, value)| (text(name), text(value))).collect())
 }
 
-pub(crate) fn command(arguments: &[&[u8]]) -> Result<Reply, Reply> {
+pub(crate) fn command(client: &Client, arguments: &[&[u8]]) -> Result<Reply, Reply> {
     let all = Resolved::all();
     let subcommand = arguments.first().map_or_else(|| "info".to_owned(), |subcommand| keyword(subcommand));
     Ok(match (subcommand.as_str(), arguments.get(1..).unwrap_or_default()) {
@@ -81,7 +88,7 @@ pub(crate) fn command(arguments: &[&[u8]]) -> Result<Reply, Reply> {
             let keys: Vec<Reply> = command.keys(call).map(|key| Reply::Bulk(Bytes::copy_from_slice(key))).collect();
             if keys.is_empty() { Reply::error("ERR The command has no key arguments") } else { Reply::Array(keys) }
         }
-        _ => return Err(bad_subcommand("command", arguments[0], &["count", "list", "docs", "info", "getkeys"])),
+        _ => return Err(client.bad_subcommand("command", arguments[0], &["count", "list", "docs", "info", "getkeys"])),
     })
 }
 

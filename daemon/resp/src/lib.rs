@@ -9,15 +9,23 @@
 //! This crate keeps what belongs to a connection. Keys, scripts and channels belong to the [`RedisBackend`](isochrone_command::RedisBackend).
 //! A [`Session`] uses no socket, so the simulator drives it directly.
 
+mod blocking;
 mod catalog;
+mod clients;
 mod connection;
+mod connection_memory;
+mod info;
 mod introspection;
+mod key_feed;
 mod listener;
 mod meters;
+mod notifications;
 mod pubsub;
 mod server_commands;
 mod service;
 mod session;
+mod slowlog;
+mod tracking;
 mod transaction;
 
 pub use catalog::command_reference;

@@ -58,7 +58,12 @@ struct RespServer {
 
 impl RespServer {
     async fn serve_client(&self, stream: TcpStream, phase: watch::Receiver<Phase>) {
-        let session = || Session::new(Arc::clone(&self.service));
+        let addresses = stream.peer_addr().ok().zip(stream.local_addr().ok());
+        let session = || {
+            let session = Session::new(Arc::clone(&self.service));
+            isochrone_ident::lock(&session.client.record.names).addresses = addresses;
+            session
+        };
         let Some(tls) = &self.tls else { return connection::serve(stream, session(), &self.meter, phase).await };
         let mut config = rustls::ServerConfig::clone(&tls.config());
         config.alpn_protocols.clear();

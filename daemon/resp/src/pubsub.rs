@@ -1,18 +1,23 @@
 //! A connection's subscriptions. Each belongs to the namespace of the database that was selected when it was made.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use isochrone_command::internal::{MemoryBudget, MemoryCharge, UNCHARGED_BYTES};
 use isochrone_command::{ChannelMessage, Channels, Mailbox, SubscriptionKind};
 use isochrone_edge::Right;
 use isochrone_ident::Namespace;
 use isochrone_redis::{Protocol, Reply, glob_matches};
 
 use crate::catalog::wrong_arity;
-use crate::server_commands::{bad_subcommand, keyword, text};
-use crate::session::{Client, Session};
+use crate::notifications::Notifier;
+use crate::server_commands::{keyword, text};
+use crate::session::{Client, Session, refused};
+use crate::tracking::INVALIDATION_CHANNEL;
 
+/// What a subscription takes besides its name.
+const SUBSCRIPTION_OVERHEAD_BYTES: usize = 512;
 const SUBSCRIPTIONS_MAX: usize = 100_000;
 /// Every message is matched against every pattern, so their length is limited. Channel names have the same limit.
 const NAME_BYTES_MAX: usize = 1024;
@@ -23,15 +28,61 @@ const DELIVERY_STEP_BYTES: usize = 64 << 10;
 pub(crate) struct Subscriber {
     /// Exists from the first subscription on.
     pub(crate) mailbox: Option<Arc<Mailbox>>,
-    subscriptions: BTreeMap<(SubscriptionKind, Bytes), Namespace>,
+    subscriptions: BTreeMap<(SubscriptionKind, Bytes), Subscription>,
+    pub(crate) pattern_count: usize,
+    pub(crate) has_invalidation_channel: bool,
     /// The namespaces in which the client has subscribed, for checking its rights.
-    namespaces: Vec<Namespace>,
+    namespaces: BTreeSet<Namespace>,
+    bytes: usize,
+    memory: Option<MemoryCharge>,
+}
+
+struct Subscription {
+    ns: Namespace,
+    notifiers: Vec<Arc<Notifier>>,
 }
 
 impl Subscriber {
+    pub(crate) fn count(&self) -> usize {
+        self.subscriptions.len()
+    }
+
+    fn add(&mut self, kind: SubscriptionKind, name: &Bytes, subscription: Subscription, channels: &Channels) {
+        let Some(mailbox) = &self.mailbox else { return };
+        if self.subscriptions.contains_key(&(kind, name.clone())) {
+            return;
+        }
+        channels.subscribe(&subscription.ns, kind, name.clone(), mailbox);
+        self.namespaces.insert(subscription.ns.clone());
+        for notifier in &subscription.notifiers {
+            notifier.channels.subscribe(&notifier.database.namespace, kind, name.clone(), mailbox);
+            self.namespaces.extend(notifier.database.namespaces().cloned());
+        }
+        self.pattern_count += usize::from(kind == SubscriptionKind::Pattern);
+        self.has_invalidation_channel |= name == INVALIDATION_CHANNEL;
+        self.bytes += SUBSCRIPTION_OVERHEAD_BYTES + name.len();
+        self.subscriptions.insert((kind, name.clone()), subscription);
+    }
+
+    fn remove(&mut self, kind: SubscriptionKind, name: &Bytes, channels: &Channels) {
+        let Some((subscription, mailbox)) = self.subscriptions.remove(&(kind, name.clone())).zip(self.mailbox.as_ref()) else { return };
+        channels.unsubscribe(&subscription.ns, kind, name, mailbox);
+        for notifier in &subscription.notifiers {
+            notifier.channels.unsubscribe(&notifier.database.namespace, kind, name, mailbox);
+        }
+        self.pattern_count -= usize::from(kind == SubscriptionKind::Pattern);
+        self.has_invalidation_channel &= name != INVALIDATION_CHANNEL;
+        self.bytes -= SUBSCRIPTION_OVERHEAD_BYTES + name.len();
+        if let Some(memory) = &mut self.memory {
+            memory.set(self.bytes.saturating_sub(UNCHARGED_BYTES));
+        }
+    }
+
     pub(crate) fn clear(&mut self, channels: &Channels) {
-        let Self { mailbox: Some(mailbox), subscriptions, .. } = std::mem::take(self) else { return };
-        subscriptions.iter().for_each(|((kind, name), ns)| channels.unsubscribe(ns, *kind, name, &mailbox));
+        while let Some((kind, name)) = self.subscriptions.keys().next().cloned() {
+            self.remove(kind, &name, channels);
+        }
+        *self = Self::default();
     }
 }
 
@@ -39,6 +90,8 @@ impl Session {
     /// Appends waiting messages to `output`. Returns `false` if the connection must be closed: the client has fallen too far behind,
     /// or its token has lost the right to read.
     pub fn deliver_messages(&mut self, output: &mut Vec<u8>) -> bool {
+        self.client.refresh();
+        self.client.deliver_invalidations(output);
         self.client.deliver_messages(output, DELIVERY_STEP_BYTES);
         !self.client.must_close
     }
@@ -52,15 +105,16 @@ impl Client {
 
     fn deliver_messages(&mut self, output: &mut Vec<u8>, bytes_max: usize) {
         let Some(mailbox) = self.subscriber.mailbox.clone().filter(|_| !self.must_close) else { return };
-        self.refresh();
         if mailbox.has_overflowed() {
-            tracing::warn!(bytes = self.service.options.output_bytes, "disconnected a Redis subscriber that exceeded `redis.output_bytes`");
+            tracing::warn!("disconnected a Redis subscriber whose unread messages exceeded `redis.output_bytes` or `redis.memory_bytes`");
             return self.disconnect("slow_subscriber");
         } else if self.subscriber.namespaces.iter().any(|ns| self.require(Right::Read, ns).is_err()) {
             return self.disconnect("revoked");
         }
         let start = output.len();
+        // The connection reserves memory for a large message, if that is the first.
         while output.len() - start < bytes_max
+            && (output.len() == start || bytes_max > DELIVERY_STEP_BYTES || mailbox.next_bytes() <= UNCHARGED_BYTES)
             && let Some(ChannelMessage { pattern, channel, payload, .. }) = mailbox.pop()
         {
             let kind = text(if pattern.is_some() { "pmessage" } else { "message" });
@@ -88,38 +142,51 @@ impl Client {
         Ok(ns.clone())
     }
 
-    pub(crate) fn subscribe(&mut self, kind: SubscriptionKind, names: &[&[u8]], output: &mut Vec<u8>) {
-        let ns = match self.check_subscriptions(names) {
-            Ok(ns) => ns,
+    pub(crate) async fn subscribe(&mut self, kind: SubscriptionKind, names: &[&[u8]], output: &mut Vec<u8>) {
+        let subscriptions = match self.prepare_subscriptions(names).await {
+            Ok(subscriptions) => subscriptions,
             Err(error) => return self.reply(&error, output),
         };
-        let new_mailbox = || Arc::new(Mailbox::new(self.id, self.service.options.output_bytes));
-        let mailbox = Arc::clone(self.subscriber.mailbox.get_or_insert_with(new_mailbox));
-        if !self.subscriber.namespaces.contains(&ns) {
-            self.subscriber.namespaces.push(ns.clone());
-        }
-        for name in names.iter().map(|name| Bytes::copy_from_slice(name)) {
-            let ns = self.subscriber.subscriptions.entry((kind, name.clone())).or_insert_with(|| ns.clone());
-            self.service.backend.channels().subscribe(ns, kind, name.clone(), &mailbox);
+        self.subscriber.mailbox.get_or_insert_with(|| Arc::new(Mailbox::new(self.record.id, self.service.options.output_bytes)));
+        for (name, subscription) in names.iter().zip(subscriptions) {
+            let name = Bytes::copy_from_slice(name);
+            self.subscriber.add(kind, &name, subscription, self.service.backend.channels());
             self.confirm(kind, "subscribe", Some(name), output);
         }
+        self.service.backend.share_subscriptions().await;
     }
 
-    pub(crate) fn unsubscribe(&mut self, kind: SubscriptionKind, names: &[&[u8]], output: &mut Vec<u8>) {
+    async fn prepare_subscriptions(&mut self, names: &[&[u8]]) -> Result<Vec<Subscription>, Reply> {
+        let ns = self.check_subscriptions(names)?;
+        let bytes = self.subscriber.bytes + names.iter().map(|name| SUBSCRIPTION_OVERHEAD_BYTES + name.len()).sum::<usize>();
+        let memory = self.subscriber.memory.get_or_insert_with(|| MemoryCharge::new(&self.service.memory));
+        if !memory.try_grow(bytes.saturating_sub(UNCHARGED_BYTES)) {
+            return Err(refused(&MemoryBudget::exhausted()));
+        }
+        let mut subscriptions = Vec::new();
+        for name in names {
+            subscriptions.push(Subscription { ns: ns.clone(), notifiers: self.notifiers_for(name).await? });
+        }
+        Ok(subscriptions)
+    }
+
+    pub(crate) async fn unsubscribe(&mut self, kind: SubscriptionKind, names: &[&[u8]], output: &mut Vec<u8>) {
         let mut names: Vec<Bytes> = names.iter().map(|name| Bytes::copy_from_slice(name)).collect();
         if names.is_empty() {
             names.extend(self.subscriber.subscriptions.keys().filter(|(of, _)| *of == kind).map(|(_, name)| name.clone()));
         }
         if names.is_empty() {
-            self.confirm(kind, "unsubscribe", None, output);
+            return self.confirm(kind, "unsubscribe", None, output);
         }
+        let count = self.subscriber.count();
         for name in names {
-            if let Some((ns, mailbox)) = self.subscriber.subscriptions.remove(&(kind, name.clone())).zip(self.subscriber.mailbox.as_ref()) {
-                self.service.backend.channels().unsubscribe(&ns, kind, &name, mailbox);
-            }
+            self.subscriber.remove(kind, &name, self.service.backend.channels());
             // A client would take a message after its last confirmation for the reply to its next command.
-            self.deliver_messages(output, self.service.options.output_bytes);
+            self.deliver_messages(output, self.service.options.output_bytes + 1);
             self.confirm(kind, "unsubscribe", Some(name), output);
+        }
+        if self.subscriber.count() < count {
+            self.service.backend.share_subscriptions().await;
         }
         if self.subscriber.subscriptions.is_empty() {
             self.subscriber = Subscriber::default();
@@ -133,19 +200,22 @@ impl Client {
     }
 
     pub(crate) fn pubsub(&self, arguments: &[&[u8]]) -> Result<Reply, Reply> {
-        let (ns, channels) = (self.check_subscriptions(&arguments[1..])?, self.service.backend.channels());
+        let ns = self.check_subscriptions(&arguments[1..])?;
+        let backend = &self.service.backend;
+        let names =
+            |kind| BTreeSet::from_iter(backend.channels().names(&ns, kind).into_iter().chain(backend.peer_subscription_names(&ns, kind)));
         Ok(match (keyword(arguments[0]).as_str(), &arguments[1..]) {
             ("channels", pattern @ ([] | [_])) => {
-                let names = channels.names(&ns, SubscriptionKind::Channel).into_iter();
+                let names = names(SubscriptionKind::Channel).into_iter();
                 Reply::Array(names.filter(|name| pattern.iter().all(|pattern| glob_matches(pattern, name))).map(Reply::Bulk).collect())
             }
-            ("numpat", []) => Reply::Integer(channels.names(&ns, SubscriptionKind::Pattern).len() as i64),
+            ("numpat", []) => Reply::Integer(names(SubscriptionKind::Pattern).len() as i64),
             ("numsub", names) => {
-                let pair =
-                    |name: &&[u8]| [Reply::Bulk(Bytes::copy_from_slice(name)), Reply::Integer(channels.subscriber_count(&ns, name) as i64)];
-                Reply::Array(names.iter().flat_map(pair).collect())
+                let count = |name| backend.channels().subscriber_count(&ns, name) + backend.peer_subscriber_count(&ns, name);
+                let pairs = names.iter().flat_map(|name| [Reply::Bulk(Bytes::copy_from_slice(name)), Reply::Integer(count(name) as i64)]);
+                Reply::Array(pairs.collect())
             }
-            _ => return Err(bad_subcommand("pubsub", arguments[0], &["channels", "numpat", "numsub"])),
+            _ => return Err(self.bad_subcommand("pubsub", arguments[0], &["channels", "numpat", "numsub"])),
         })
     }
 }

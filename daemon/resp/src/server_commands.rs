@@ -2,17 +2,16 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use isochrone_command::SubscriptionKind::{Channel, Pattern};
 use isochrone_edge::{Right, TokenRejection};
+use isochrone_ident::lock;
 use isochrone_redis::{Protocol, Reply, parse_integer};
 
 use crate::catalog::{ServerVerb, wrong_arity};
+use crate::clients::checked_name;
 use crate::introspection::{self, REDIS_VERSION};
 use crate::session::{Client, counted, refused, unmapped};
 use crate::transaction::Transaction;
-
-const NAME_BYTES_MAX: usize = 1024;
 
 pub(crate) fn text(text: impl Into<String>) -> Reply {
     Reply::Bulk(text.into().into())
@@ -23,38 +22,36 @@ pub(crate) fn keyword(argument: &[u8]) -> String {
     String::from_utf8_lossy(&argument[..argument.len().min(128)]).to_lowercase()
 }
 
-/// The error for a subcommand that is not one of `known`, or has the wrong number of arguments.
-pub(crate) fn bad_subcommand(command: &str, subcommand: &[u8], known: &[&str]) -> Reply {
-    let name = keyword(subcommand);
-    if known.contains(&name.as_str()) {
-        return wrong_arity(&format!("{command}|{name}"));
-    }
-    let (command, known) = (command.to_uppercase(), known.join(", ").to_uppercase());
-    Reply::error(&format!("ERR unknown subcommand '{name}'. Isochrone supports {command} {known}."))
-}
-
-fn syntax_error() -> Reply {
+pub(crate) fn syntax_error() -> Reply {
     Reply::error("ERR syntax error")
 }
 
-fn integer(argument: &[u8]) -> Result<i64, Reply> {
+pub(crate) fn integer(argument: &[u8]) -> Result<i64, Reply> {
     parse_integer(argument).ok_or_else(|| Reply::error("ERR value is not an integer or out of range"))
 }
 
-fn checked_name(name: &[u8]) -> Result<Bytes, Reply> {
-    if name.len() > NAME_BYTES_MAX || !name.iter().all(u8::is_ascii_graphic) {
-        return Err(Reply::error("ERR Client names cannot contain spaces, newlines or special characters."));
-    }
-    Ok(Bytes::copy_from_slice(name))
-}
-
 impl Client {
+    /// The error for a subcommand that is not one of `known`, or has the wrong number of arguments.
+    pub(crate) fn bad_subcommand(&self, command: &'static str, subcommand: &[u8], known: &[&str]) -> Reply {
+        let name = keyword(subcommand);
+        if known.contains(&name.as_str()) {
+            return wrong_arity(&format!("{command}|{name}"));
+        }
+        let error =
+            format!("ERR unknown subcommand '{name}'. Isochrone supports {} {}.", command.to_uppercase(), known.join(", ").to_uppercase());
+        // Libraries probe for this on every connection, and Redis 7.0 lacks it too.
+        if name != "maint_notifications" {
+            self.service.refused.unsupported_subcommand(command, subcommand, &error);
+        }
+        Reply::error(&error)
+    }
+
     pub(crate) async fn run_server_command(&mut self, verb: ServerVerb, arguments: &[&[u8]], output: &mut Vec<u8>) {
         let rest = &arguments[1..];
         let result = match verb {
             ServerVerb::Auth => self.auth(rest).await,
-            ServerVerb::Client => self.client(rest),
-            ServerVerb::Command => introspection::command(rest),
+            ServerVerb::Client => self.client(rest).await,
+            ServerVerb::Command => introspection::command(self, rest),
             ServerVerb::Config => introspection::config(self, rest),
             ServerVerb::Discard if self.transaction.is_none() => Err(Reply::error("ERR DISCARD without MULTI")),
             ServerVerb::Discard | ServerVerb::Unwatch => {
@@ -64,16 +61,18 @@ impl Client {
             ServerVerb::Exec => self.exec().await,
             ServerVerb::FlushAll | ServerVerb::FlushDb => self.flush(verb == ServerVerb::FlushAll, rest).await,
             ServerVerb::Hello => self.hello(rest).await,
-            ServerVerb::Info => Ok(introspection::info(self, rest)),
+            ServerVerb::Info => Ok(self.info(rest).await),
+            ServerVerb::Latency => self.latency(rest),
+            ServerVerb::SlowLog => self.slowlog(rest),
             ServerVerb::Multi if self.transaction.is_some() => Err(Reply::error("ERR MULTI calls can not be nested")),
             ServerVerb::Multi => {
-                self.transaction = Some(Transaction::default());
+                self.transaction = Some(Transaction::new(&self.service));
                 Ok(Reply::OK)
             }
-            ServerVerb::Subscribe => return self.subscribe(Channel, rest, output),
-            ServerVerb::PatternSubscribe => return self.subscribe(Pattern, rest, output),
-            ServerVerb::Unsubscribe => return self.unsubscribe(Channel, rest, output),
-            ServerVerb::PatternUnsubscribe => return self.unsubscribe(Pattern, rest, output),
+            ServerVerb::Subscribe => return self.subscribe(Channel, rest, output).await,
+            ServerVerb::PatternSubscribe => return self.subscribe(Pattern, rest, output).await,
+            ServerVerb::Unsubscribe => return self.unsubscribe(Channel, rest, output).await,
+            ServerVerb::PatternUnsubscribe => return self.unsubscribe(Pattern, rest, output).await,
             ServerVerb::PubSub => self.pubsub(rest),
             ServerVerb::Quit => {
                 self.must_close = true;
@@ -115,12 +114,13 @@ impl Client {
             Some(Some(_)) => return Err(Reply::error("NOPROTO unsupported protocol version")),
             Some(None) => return Err(Reply::error("ERR Protocol version is not an integer or out of range")),
         };
-        let (mut options, mut name) = (arguments.get(1..).unwrap_or_default(), self.name.clone());
+        let mut options = arguments.get(1..).unwrap_or_default();
+        let mut name = None;
         while let [option, rest @ ..] = options {
             options = match (keyword(option).as_str(), rest) {
                 ("auth", [_, _, after @ ..]) => self.auth(&rest[..2]).await.map(|_| after)?,
                 ("setname", [new, after @ ..]) => {
-                    name = checked_name(new)?;
+                    name = Some(checked_name(new)?);
                     after
                 }
                 (other, _) => return Err(Reply::error(&format!("ERR Syntax error in HELLO option '{other}'"))),
@@ -131,13 +131,16 @@ impl Client {
                 "NOAUTH HELLO must be called with the client already authenticated, or with the AUTH option",
             )));
         }
-        (self.protocol, self.name) = (protocol, name);
+        self.protocol = protocol;
+        if let Some(name) = name {
+            lock(&self.record.names).name = name;
+        }
         // Some clients refuse a server with another name.
         let fields = [
             ("server", text("redis")),
             ("version", text(REDIS_VERSION)),
             ("proto", Reply::Integer(self.protocol_number())),
-            ("id", Reply::Integer(self.id.cast_signed())),
+            ("id", Reply::Integer(self.record.id.cast_signed())),
             ("mode", text("standalone")),
             ("role", text("master")),
             ("modules", Reply::Array(Vec::new())),
@@ -145,32 +148,18 @@ impl Client {
         Ok(Reply::Map(fields.into_iter().map(|(name, value)| (text(name), value)).collect()))
     }
 
-    fn protocol_number(&self) -> i64 {
+    pub(crate) fn protocol_number(&self) -> i64 {
         if self.protocol == Protocol::Resp3 { 3 } else { 2 }
-    }
-
-    fn client(&mut self, arguments: &[&[u8]]) -> Result<Reply, Reply> {
-        match (keyword(arguments[0]).as_str(), &arguments[1..]) {
-            ("id", []) => Ok(Reply::Integer(self.id.cast_signed())),
-            ("getname", []) => Ok(if self.name.is_empty() { Reply::Nil } else { Reply::Bulk(self.name.clone()) }),
-            ("setname", [name]) => {
-                self.name = checked_name(name)?;
-                Ok(Reply::OK)
-            }
-            ("setinfo", [attribute, _]) if matches!(keyword(attribute).as_str(), "lib-name" | "lib-ver") => Ok(Reply::OK),
-            ("setinfo", [attribute, _]) => Err(Reply::error(&format!("ERR Unrecognized option '{}'", keyword(attribute)))),
-            ("info", []) => {
-                let name = String::from_utf8_lossy(&self.name);
-                Ok(text(format!("id={} name={name} db={} resp={}\n", self.id, self.selected, self.protocol_number())))
-            }
-            _ => Err(bad_subcommand("client", arguments[0], &["id", "getname", "setname", "setinfo", "info"])),
-        }
     }
 
     fn reset(&mut self) -> Reply {
         self.discard();
         self.subscriber.clear(self.service.backend.channels());
-        (self.selected, self.protocol, self.name, self.credential) = (0, Protocol::Resp2, Bytes::new(), self.service.auth.anonymous());
+        self.tracking = None;
+        self.selected = 0;
+        self.protocol = Protocol::Resp2;
+        self.credential = self.service.auth.anonymous();
+        lock(&self.record.names).name.clear();
         self.refresh();
         Reply::status("RESET")
     }

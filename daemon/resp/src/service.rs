@@ -1,14 +1,21 @@
 //! What all connections share.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 
+use isochrone_command::internal::{MemoryBudget, RefusedCommands};
 use isochrone_command::{RedisBackend, RedisDatabase};
 use isochrone_edge::Auth;
-use isochrone_ident::Namespace;
+use isochrone_ident::{Namespace, lock};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::meters::CommandMeters;
+use crate::clients::ClientRecord;
+use crate::key_feed::KeyFeed;
+use crate::meters::ListenerMeters;
+use crate::notifications::Notifier;
+use crate::slowlog::SlowLog;
 
 /// The listener's limits and defaults.
 #[derive(Debug, Clone)]
@@ -33,11 +40,19 @@ pub struct RedisService {
     pub(crate) backend: Arc<dyn RedisBackend>,
     pub(crate) auth: Arc<Auth>,
     pub(crate) options: RedisOptions,
-    pub(crate) meters: CommandMeters,
+    pub(crate) meters: ListenerMeters,
     pub(crate) started: Instant,
     default_databases: Arc<[Arc<RedisDatabase>]>,
     pub(crate) opened: AtomicU64,
-    pub(crate) closed: AtomicU64,
+    pub(crate) memory: Arc<MemoryBudget>,
+    /// See [`ConnectionMemory`](crate::connection_memory::ConnectionMemory).
+    pub(crate) overdrafts: Arc<Semaphore>,
+    pub(crate) refused: Arc<RefusedCommands>,
+    pub(crate) slow_log: SlowLog,
+    pub(crate) clients: Mutex<BTreeMap<u64, Arc<ClientRecord>>>,
+    pub(crate) feeds: Mutex<BTreeMap<Namespace, Weak<KeyFeed>>>,
+    /// By the number of their database.
+    pub(crate) notifiers: Mutex<BTreeMap<u32, Weak<Notifier>>>,
 }
 
 impl RedisService {
@@ -47,14 +62,20 @@ impl RedisService {
         let names = ["cache", "data", "strong"].into_iter().take(if options.has_builtin_databases { 3 } else { 1 });
         let database = |(number, name)| Some(Arc::new(RedisDatabase::new(number, Namespace::new(name).ok()?)));
         Arc::new(Self {
+            memory: backend.client_memory(),
+            refused: backend.refused_commands(),
             backend,
             auth,
             options,
-            meters: CommandMeters::new(),
+            meters: ListenerMeters::new(),
             started: Instant::now(),
             default_databases: (0..).zip(names).filter_map(database).collect(),
             opened: AtomicU64::new(0),
-            closed: AtomicU64::new(0),
+            overdrafts: Arc::new(Semaphore::new(1)),
+            slow_log: SlowLog::default(),
+            clients: Mutex::default(),
+            feeds: Mutex::default(),
+            notifiers: Mutex::default(),
         })
     }
 
@@ -66,7 +87,9 @@ impl RedisService {
         self.databases().iter().find(|database| database.number == number).cloned()
     }
 
-    pub(crate) fn next_connection_id(&self) -> u64 {
-        self.opened.fetch_add(1, Ordering::Relaxed) + 1
+    pub(crate) fn register_client(&self) -> Arc<ClientRecord> {
+        let record = Arc::new(ClientRecord::new(self.opened.fetch_add(1, Ordering::Relaxed) + 1));
+        lock(&self.clients).insert(record.id, Arc::clone(&record));
+        record
     }
 }

@@ -1,18 +1,25 @@
 //! The state of one client, and the path of a command from its bytes to its reply.
 
+use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
+use isochrone_command::internal::MemoryCharge;
 use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, Refusal};
 use isochrone_edge::{Credential, Right};
-use isochrone_ident::{Key, Namespace};
+use isochrone_ident::{Key, Namespace, lock};
 use isochrone_redis::{Command, Limits, Protocol, Reply, RequestParser, peek_keys};
+use tokio::time::Instant;
 
-use crate::catalog::{Resolved, ServerVerb, resolve};
-use crate::meters::{count_disconnect, count_refusal};
+use crate::blocking::BlockedCommand;
+use crate::catalog::{Resolved, ServerVerb, report_if_missing, resolve};
+use crate::clients::ClientRecord;
+use crate::key_feed::KeyFeed;
+use crate::meters::{CommandTally, count_disconnect, count_refusal};
 use crate::pubsub::Subscriber;
 use crate::service::RedisService;
+use crate::tracking::Tracking;
 use crate::transaction::Transaction;
 
 /// Pipelined commands that have to wait run together, up to these limits. They then share a sync or a round trip.
@@ -47,8 +54,7 @@ pub struct Session {
 /// What a client's commands can see and change.
 pub(crate) struct Client {
     pub(crate) service: Arc<RedisService>,
-    pub(crate) id: u64,
-    pub(crate) name: Bytes,
+    pub(crate) record: Arc<ClientRecord>,
     pub(crate) protocol: Protocol,
     /// `None` until the client has authenticated.
     pub(crate) credential: Option<Credential>,
@@ -57,10 +63,31 @@ pub(crate) struct Client {
     pub(crate) database: Option<Arc<RedisDatabase>>,
     pub(crate) transaction: Option<Transaction>,
     pub(crate) watched: Vec<(Arc<RedisDatabase>, Key, KeyVersion)>,
+    pub(crate) watched_memory: MemoryCharge,
     pub(crate) subscriber: Subscriber,
+    pub(crate) tracking: Option<Tracking>,
+    pub(crate) blocked: Option<BlockedCommand>,
+    pub(crate) feeds: Vec<Arc<KeyFeed>>,
     pub(crate) must_close: bool,
-    /// Data commands that wait to run together, and their size.
-    pipeline: (Vec<Vec<Bytes>>, usize),
+    /// The bytes of input and of unsent output that the connection has.
+    pub(crate) buffered: (usize, usize),
+    /// When the last command ended, or the current one began.
+    pub(crate) clock: Instant,
+    tally: Option<CommandTally>,
+    pipeline: Pipeline,
+}
+
+/// Data commands that wait to run together.
+#[derive(Default)]
+struct Pipeline {
+    commands: Vec<Vec<Bytes>>,
+    /// Each command, and where it starts in the input.
+    starts: Vec<(&'static Command, usize)>,
+    bytes: usize,
+}
+
+pub(crate) fn borrowed(arguments: &[Bytes]) -> Vec<&[u8]> {
+    arguments.iter().map(AsRef::as_ref).collect()
 }
 
 pub(crate) fn owned(arguments: &[&[u8]]) -> Vec<Bytes> {
@@ -83,10 +110,8 @@ impl Session {
     /// The session of a new connection.
     #[must_use]
     pub fn new(service: Arc<RedisService>) -> Self {
-        let id = service.next_connection_id();
         let client = Client {
-            id,
-            name: Bytes::new(),
+            record: service.register_client(),
             protocol: Protocol::Resp2,
             credential: service.auth.anonymous(),
             selected: 0,
@@ -94,8 +119,15 @@ impl Session {
             transaction: None,
             watched: Vec::new(),
             subscriber: Subscriber::default(),
+            watched_memory: MemoryCharge::new(&service.memory),
+            tracking: None,
+            blocked: None,
+            feeds: Vec::new(),
             must_close: false,
-            pipeline: Default::default(),
+            buffered: (0, 0),
+            clock: Instant::now(),
+            tally: None,
+            pipeline: Pipeline::default(),
             service,
         };
         Self { parser: RequestParser::default(), client }
@@ -104,33 +136,63 @@ impl Session {
     /// Runs requests from the front of `input`, and appends their replies to `output`. The future must not be dropped unless the
     /// connection is closed.
     pub async fn process(&mut self, input: &[u8], output: &mut Vec<u8>) -> Progress {
-        let (client, mut limits, output_max) = (&mut self.client, Limits::default(), output.len() + OUTPUT_STEP_BYTES);
-        let (mut consumed, mut needs_input, request_bytes) = (0, false, limits.request_bytes);
-        let mut prefetched = 0;
+        let client = &mut self.client;
+        poll_fn(|context| client.poll_unblocked(context)).await;
         client.refresh();
+        client.clock = Instant::now();
+        let mut limits = Limits::default();
+        let request_bytes = limits.request_bytes;
+        let output_max = output.len() + OUTPUT_STEP_BYTES;
+        let mut consumed = 0;
+        let mut prefetched = 0;
+        let mut needs_input = false;
+        // Where the commands begin that a pipeline has left for the next call.
+        let mut resume_at = None;
         while !client.must_close && !needs_input && output.len() < output_max {
             limits.request_bytes = if client.credential.is_some() { request_bytes } else { UNAUTHENTICATED_REQUEST_BYTES };
-            match self.parser.parse(&input[consumed..], &limits) {
-                Ok(None) => needs_input = true,
-                Ok(Some(request)) => {
-                    if consumed >= prefetched && consumed + request.length < input.len() {
-                        prefetched = consumed + client.prefetch(&input[consumed..]);
-                    }
-                    consumed += request.length;
-                    if let Some(deferred) = client.try_execute(&request.arguments, output) {
-                        Box::pin(client.execute(deferred, &request.arguments, output)).await;
-                    }
+            let request = match self.parser.parse(&input[consumed..], &limits) {
+                Ok(Some(request)) => request,
+                Ok(None) => {
+                    needs_input = true;
+                    break;
                 }
                 Err(error) => {
-                    Box::pin(client.run_pipeline(output)).await;
-                    client.reply(&Reply::error(&format!("ERR {error}")), output);
-                    client.disconnect("protocol");
+                    resume_at = Box::pin(client.run_pipeline(output)).await;
+                    if resume_at.is_none() {
+                        client.reply(&Reply::error(&format!("ERR {error}")), output);
+                        client.disconnect("protocol");
+                    }
+                    break;
+                }
+            };
+            if consumed >= prefetched && consumed + request.length < input.len() {
+                prefetched = consumed + client.prefetch(&input[consumed..]);
+            }
+            if let Some(checked) = client.try_execute(&request.arguments, consumed, output) {
+                if !client.pipeline.commands.is_empty() {
+                    resume_at = Box::pin(client.run_pipeline(output)).await;
+                    if resume_at.is_some() || output.len() >= output_max {
+                        break;
+                    }
+                }
+                Box::pin(client.execute(checked, &request.arguments, consumed, output)).await;
+                if client.blocked.is_some() {
+                    break;
                 }
             }
+            consumed += request.length;
         }
-        if !client.pipeline.0.is_empty() {
-            Box::pin(client.run_pipeline(output)).await;
+        if !client.pipeline.commands.is_empty() {
+            resume_at = Box::pin(client.run_pipeline(output)).await;
         }
+        if let Some(start) = resume_at {
+            self.parser = RequestParser::default();
+            consumed = start;
+            needs_input = false;
+        }
+        client.buffered = (input.len() - consumed, client.buffered.1);
+        client.publish_state(client.tally.map(|tally| tally.command.name()));
+        client.flush_tally();
         Progress { consumed, needs_input, must_close: client.must_close }
     }
 }
@@ -163,60 +225,130 @@ impl Client {
     }
 
     /// Runs or queues a data command if that needs no wait. Otherwise returns what is left for [`Self::execute`].
-    fn try_execute(&mut self, arguments: &[&[u8]], output: &mut Vec<u8>) -> Option<Result<Resolved, Reply>> {
+    fn try_execute(&mut self, arguments: &[&[u8]], start: usize, output: &mut Vec<u8>) -> Option<Result<Resolved, Reply>> {
         if arguments.is_empty() {
             return None;
         }
         let checked = resolve(arguments).and_then(|command| self.check(command, arguments).map(|()| command));
-        let (Ok(Resolved::Data(command)), Some(database), None) = (&checked, &self.database, &self.transaction) else {
+        let (&Ok(Resolved::Data(command)), Some(database), None) = (&checked, &self.database, &self.transaction) else {
             return Some(checked);
         };
-        if self.is_in_subscriber_mode() || self.pipeline.0.len() >= PIPELINE_COMMANDS_MAX || self.pipeline.1 >= PIPELINE_BYTES_MAX {
+        let is_full = self.pipeline.commands.len() >= PIPELINE_COMMANDS_MAX || self.pipeline.bytes >= PIPELINE_BYTES_MAX;
+        let may_block = command.needs_strong_keys() && command.block_timeout(arguments).is_some();
+        if is_full || may_block || self.tracking.is_some() || self.is_in_subscriber_mode() {
             return Some(checked);
         }
-        match self.pipeline.0.is_empty().then(|| self.service.backend.try_run(database, command, arguments)).flatten() {
-            Some(reply) => self.reply(&reply, output),
-            None => self.push_to_pipeline(arguments),
+        if self.pipeline.commands.is_empty()
+            && let Some(reply) = self.service.backend.try_run(database, command, arguments)
+        {
+            self.reply(&reply, output);
+            self.finish(Resolved::Data(command), arguments);
+        } else {
+            self.push_to_pipeline(command, arguments, start);
         }
         None
     }
 
-    fn push_to_pipeline(&mut self, arguments: &[&[u8]]) {
-        self.pipeline.1 += arguments.iter().map(|argument| argument.len()).sum::<usize>();
-        self.pipeline.0.push(owned(arguments));
+    fn push_to_pipeline(&mut self, command: &'static Command, arguments: &[&[u8]], start: usize) {
+        self.pipeline.bytes += arguments.iter().map(|argument| argument.len()).sum::<usize>();
+        self.pipeline.commands.push(owned(arguments));
+        self.pipeline.starts.push((command, start));
     }
 
-    async fn execute(&mut self, checked: Result<Resolved, Reply>, arguments: &[&[u8]], output: &mut Vec<u8>) {
-        self.run_pipeline(output).await;
-        match checked {
+    /// Runs a command for which the pipeline has been emptied.
+    async fn execute(&mut self, checked: Result<Resolved, Reply>, arguments: &[&[u8]], start: usize, output: &mut Vec<u8>) {
+        let command = match checked {
+            Ok(command) => command,
             // A web page can make a browser send a request to this port, and the body of that request would run as commands.
             Err(_) if is_http(arguments) => {
                 tracing::warn!("closed a connection that sent HTTP to the Redis listener");
-                self.disconnect("http");
+                return self.disconnect("http");
             }
-            Err(error) => self.reject(&error, arguments[0], output),
-            Ok(command) if self.transaction.is_some() && !Transaction::is_control(command) => self.queue(command, arguments, output),
-            Ok(Resolved::Server(command)) => self.run_server_command(command.verb, arguments, output).await,
-            Ok(Resolved::Data(_)) if self.is_in_subscriber_mode() => self.pong(arguments, output),
-            Ok(Resolved::Data(_)) => self.push_to_pipeline(arguments),
+            Err(error) => {
+                self.blocked = None;
+                match resolve(arguments) {
+                    Ok(command) => self.count(command, Duration::ZERO),
+                    Err(_) if self.credential.is_some() => report_if_missing(arguments[0], &self.service.refused),
+                    Err(_) => {}
+                }
+                return self.reject(&error, arguments[0], output);
+            }
+        };
+        match command {
+            _ if self.transaction.is_some() && !Transaction::is_control(command) => self.queue(command, arguments, output),
+            Resolved::Server(command) => self.run_server_command(command.verb, arguments, output).await,
+            Resolved::Data(_) if self.is_in_subscriber_mode() => self.pong(arguments, output),
+            Resolved::Data(data) if let Some(timeout) = data.block_timeout(arguments) => {
+                let Some(reply) = self.run_blocking(data, arguments, timeout).await else { return };
+                self.reply(&reply, output);
+            }
+            Resolved::Data(_) if self.tracking.is_some() => {
+                let reply = self.run_alone(command, owned(arguments)).await;
+                self.reply(&reply, output);
+            }
+            Resolved::Data(data) => return self.push_to_pipeline(data, arguments, start),
+        }
+        self.finish(command, arguments);
+        if let Some(tracking) = &mut self.tracking {
+            tracking.is_reversed &= self.transaction.is_some() || command.verb() == Some(ServerVerb::Client);
+            self.deliver_invalidations(output);
         }
     }
 
-    async fn run_pipeline(&mut self, output: &mut Vec<u8>) {
-        let (commands, _) = std::mem::take(&mut self.pipeline);
-        let (count, Some(database)) = (commands.len(), self.database.clone()) else { return };
-        if count > 0 {
-            let replies = self.service.backend.run(RedisBatch::new(database, commands, self.protocol)).await;
-            let replies = replies.map_or_else(|refusal| vec![refused(&refusal); count], Option::unwrap_or_default);
-            replies.iter().for_each(|reply| self.reply(reply, output));
+    /// Returns the start of the first command that has not run. That happens once the replies are large.
+    async fn run_pipeline(&mut self, output: &mut Vec<u8>) -> Option<usize> {
+        let Pipeline { commands, starts, .. } = std::mem::take(&mut self.pipeline);
+        let first = commands.first()?.clone();
+        let batch = RedisBatch::new(self.database.clone()?, commands, self.protocol);
+        let replies = self.service.backend.run_some(batch).await;
+        let replies = replies.map_or_else(|refusal| vec![refused(&refusal); starts.len()], Option::unwrap_or_default);
+        let took = self.lap();
+        if self.service.slow_log.is_slow(took) {
+            self.log_slow_command(Resolved::Data(starts[0].0), &borrowed(&first), took);
+        }
+        for (reply, (command, _)) in replies.iter().zip(&starts) {
+            self.reply(reply, output);
+            self.count(Resolved::Data(command), took / replies.len() as u32);
+        }
+        starts.get(replies.len()).map(|(_, start)| *start)
+    }
+
+    fn lap(&mut self) -> Duration {
+        let now = Instant::now();
+        now - std::mem::replace(&mut self.clock, now)
+    }
+
+    fn finish(&mut self, command: Resolved, arguments: &[&[u8]]) {
+        let took = self.lap();
+        if self.service.slow_log.is_slow(took) {
+            self.log_slow_command(command, arguments, took);
+        }
+        self.count(command, took);
+    }
+
+    fn count(&mut self, command: Resolved, time: Duration) {
+        match &mut self.tally {
+            Some(tally) if tally.command.index() == command.index() => {
+                tally.calls += 1;
+                tally.time += time;
+            }
+            _ => {
+                self.flush_tally();
+                self.tally = Some(CommandTally { command, calls: 1, time });
+            }
         }
     }
 
-    /// Counts a command, and checks that the client may run it now.
+    pub(crate) fn flush_tally(&mut self) {
+        if let Some(tally) = self.tally.take() {
+            self.service.meters.count(tally, self.clock);
+        }
+    }
+
+    /// Checks that the client may run it now.
     fn check(&self, command: Resolved, arguments: &[&[u8]]) -> Result<(), Reply> {
         use ServerVerb::{Auth, Hello, PatternSubscribe, PatternUnsubscribe, Quit, Reset, Subscribe, Unsubscribe};
-        self.service.meters.count(command.index(), command.name());
-        let verb = if let Resolved::Server(command) = command { Some(command.verb) } else { None };
+        let verb = command.verb();
         if self.credential.is_none() && !matches!(verb, Some(Auth | Hello | Quit | Reset)) {
             return Err(counted(Reply::error("NOAUTH Authentication required.")));
         }
@@ -257,6 +389,19 @@ impl Client {
         }
     }
 
+    pub(crate) fn may_read(&self, database: &RedisDatabase) -> bool {
+        self.credential.as_ref().is_some_and(|credential| database.namespaces().all(|ns| credential.allows(Right::Read, ns)))
+    }
+
+    pub(crate) fn may_read_number(&self, number: u32) -> bool {
+        self.service.auth.is_none() || self.service.database(number).is_some_and(|database| self.may_read(&database))
+    }
+
+    /// For commands that affect the clients of every database.
+    pub(crate) fn require_all_writes(&self) -> Result<(), Reply> {
+        self.service.databases().iter().flat_map(|database| database.namespaces()).try_for_each(|ns| self.require(Right::Write, ns))
+    }
+
     pub(crate) fn require(&self, right: Right, ns: &Namespace) -> Result<(), Reply> {
         if self.credential.as_ref().is_some_and(|credential| credential.allows(right, ns)) {
             return Ok(());
@@ -269,7 +414,7 @@ impl Client {
 impl Drop for Client {
     fn drop(&mut self) {
         self.subscriber.clear(self.service.backend.channels());
-        self.service.closed.fetch_add(1, Ordering::Relaxed);
+        lock(&self.service.clients).remove(&self.record.id);
     }
 }
 

@@ -3,23 +3,25 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use isochrone_command::internal::{MemoryBudget, MemoryCharge, UNCHARGED_BYTES};
 use isochrone_command::{RedisBatch, ReplyBudget};
 use isochrone_edge::Right;
 use isochrone_ident::Key;
 use isochrone_redis::{Limits, Reply};
 
 use crate::catalog::{Resolved, ServerVerb};
-use crate::session::{Client, owned, refused};
+use crate::service::RedisService;
+use crate::session::{Client, borrowed, owned, refused};
 
 const WATCHED_KEYS_MAX: usize = 10_000;
 /// What a queued argument costs besides its bytes.
 const ARGUMENT_OVERHEAD_BYTES: usize = 64;
 
 /// The commands between `MULTI` and `EXEC`.
-#[derive(Default)]
 pub(crate) struct Transaction {
-    commands: Vec<(Resolved, Vec<Bytes>)>,
-    bytes: usize,
+    pub(crate) commands: Vec<(Resolved, Vec<Bytes>)>,
+    pub(crate) bytes: usize,
+    memory: MemoryCharge,
     /// Whether a command was rejected, so that `EXEC` fails.
     is_doomed: bool,
     /// Whether it contains `SELECT`. Later commands are then authorized when they run.
@@ -27,15 +29,15 @@ pub(crate) struct Transaction {
 }
 
 impl Transaction {
+    pub(crate) fn new(service: &RedisService) -> Self {
+        Self { commands: Vec::new(), bytes: 0, memory: MemoryCharge::new(&service.memory), is_doomed: false, selects: false }
+    }
+
     /// Whether the command runs at once instead of being queued.
     pub(crate) fn is_control(command: Resolved) -> bool {
         use ServerVerb::{Discard, Exec, Multi, Quit, Reset, Watch};
         matches!(command, Resolved::Server(command) if matches!(command.verb, Discard | Exec | Multi | Quit | Reset | Watch))
     }
-}
-
-fn borrowed(arguments: &[Bytes]) -> Vec<&[u8]> {
-    arguments.iter().map(AsRef::as_ref).collect()
 }
 
 impl Client {
@@ -46,31 +48,37 @@ impl Client {
             let cause = String::from_utf8_lossy(message.strip_prefix(b"ERR ").unwrap_or(message));
             return self.reply(&Reply::error(&format!("EXECABORT Transaction discarded because of: {cause}")), output);
         }
-        self.transaction.iter_mut().for_each(|transaction| *transaction = Transaction { is_doomed: true, ..Transaction::default() });
+        if let Some(transaction) = &mut self.transaction {
+            *transaction = Transaction { is_doomed: true, ..Transaction::new(&self.service) };
+        }
         self.reply(error, output);
     }
 
     pub(crate) fn queue(&mut self, command: Resolved, arguments: &[&[u8]], output: &mut Vec<u8>) {
         use ServerVerb::{Auth, Hello, PatternSubscribe, PatternUnsubscribe, Select, Subscribe, Unsubscribe};
         let Some(transaction) = &mut self.transaction else { return };
-        let verb = if let Resolved::Server(command) = command { Some(command.verb) } else { None };
+        let verb = command.verb();
         if matches!(verb, Some(Auth | Hello | Subscribe | Unsubscribe | PatternSubscribe | PatternUnsubscribe)) {
             return self.reject(&Reply::error("ERR Command not allowed inside a transaction"), arguments[0], output);
+        }
+        if transaction.is_doomed {
+            return self.reply(&Reply::status("QUEUED"), output);
         }
         transaction.bytes += arguments.iter().map(|argument| argument.len() + ARGUMENT_OVERHEAD_BYTES).sum::<usize>();
         let bytes_max = Limits::default().batch_bytes;
         if transaction.bytes > bytes_max {
             return self.reject(&Reply::error(&format!("ERR a transaction may have at most {bytes_max} bytes")), arguments[0], output);
+        } else if !transaction.memory.try_grow(transaction.bytes.saturating_sub(UNCHARGED_BYTES)) {
+            return self.reject(&refused(&MemoryBudget::exhausted()), arguments[0], output);
         }
         transaction.selects |= verb == Some(Select);
-        if !transaction.is_doomed {
-            transaction.commands.push((command, owned(arguments)));
-        }
+        transaction.commands.push((command, owned(arguments)));
         self.reply(&Reply::status("QUEUED"), output);
     }
 
     pub(crate) fn discard(&mut self) -> Option<Transaction> {
-        self.watched.clear();
+        self.watched = Vec::new();
+        self.watched_memory.set(0);
         self.transaction.take()
     }
 
@@ -81,9 +89,14 @@ impl Client {
             return Err(Reply::error(&format!("ERR a connection may watch at most {WATCHED_KEYS_MAX} keys")));
         }
         let database = Arc::clone(self.selected_database()?);
+        let names = self.watched.iter().map(|(_, key, _)| key.as_bytes()).chain(keys.iter().copied());
+        let bytes: usize = names.map(|key| ARGUMENT_OVERHEAD_BYTES + key.len()).sum();
+        if !self.watched_memory.try_grow(bytes.saturating_sub(UNCHARGED_BYTES)) {
+            return Err(refused(&MemoryBudget::exhausted()));
+        }
         for key in keys {
             self.require(Right::Read, database.namespace_of(key))?;
-            let key = Key::from_slice(key).map_err(|error| Reply::error(&format!("ERR {error}")))?;
+            let key = Key::long(key).map_err(|error| Reply::error(&format!("ERR {error}")))?;
             let version = self.service.backend.key_version(&database, &key).await.map_err(|refusal| refused(&refusal))?;
             self.watched.push((Arc::clone(&database), key, version));
         }
@@ -94,6 +107,7 @@ impl Client {
     pub(crate) async fn exec(&mut self) -> Result<Reply, Reply> {
         let transaction = self.transaction.take().ok_or_else(|| Reply::error("ERR EXEC without MULTI"))?;
         let watched = std::mem::take(&mut self.watched);
+        self.watched_memory.set(0);
         if transaction.is_doomed {
             return Err(Reply::error("EXECABORT Transaction discarded because of previous errors."));
         }
@@ -106,6 +120,7 @@ impl Client {
         let mut watched: Vec<_> = here.into_iter().map(|(_, key, version)| (key, version)).collect();
         let (mut queued, mut replies) = (transaction.commands.into_iter().peekable(), Vec::new());
         let mut budget = ReplyBudget::default();
+        let mut memory = MemoryCharge::new(&self.service.memory);
         while queued.peek().is_some() || !watched.is_empty() {
             if let Some(error) = budget.exceeded() {
                 replies.extend(queued.map(|_| error.clone()));
@@ -127,12 +142,28 @@ impl Client {
                 replies.push(Reply::Encoded(encoded.into()));
             }
             budget.charge(&replies[first..]);
+            let bytes = memory.bytes() + replies[first..].iter().map(Reply::encoded_bytes_max).sum::<usize>();
+            if bytes <= UNCHARGED_BYTES {
+                memory.set(bytes);
+            } else if queued.peek().is_some() && !memory.try_grow(bytes) {
+                let error = refused(&MemoryBudget::exhausted());
+                replies.extend(queued.map(|_| error.clone()));
+                break;
+            }
         }
         Ok(Reply::Array(replies))
     }
 
+    /// Runs one data command apart from the pipeline.
+    pub(crate) async fn run_alone(&mut self, command: Resolved, arguments: Vec<Bytes>) -> Reply {
+        match self.run_atomically(vec![(command, arguments)], Vec::new()).await {
+            Ok(replies) => replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil),
+            Err(error) => error,
+        }
+    }
+
     async fn run_atomically(
-        &self,
+        &mut self,
         commands: Vec<(Resolved, Vec<Bytes>)>,
         watched: Vec<(Key, isochrone_command::KeyVersion)>,
     ) -> Result<Option<Vec<Reply>>, Reply> {
@@ -145,6 +176,6 @@ impl Client {
         let commands = commands.into_iter().map(|(_, arguments)| arguments).collect();
         let mut batch = RedisBatch::new(Arc::clone(self.selected_database()?), commands, self.protocol);
         (batch.is_transaction, batch.watched) = (true, watched);
-        self.service.backend.run(batch).await.map_err(|refusal| refused(&refusal))
+        self.run_tracked(batch).await.map_err(|refusal| refused(&refusal))
     }
 }

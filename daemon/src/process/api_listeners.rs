@@ -70,6 +70,8 @@ fn start_redis(
     tls: Option<&Arc<Tls>>,
 ) -> anyhow::Result<Option<RedisListener>> {
     let redis = &settings.redis;
+    // It also applies to the commands that other daemons forward.
+    isochrone_command::RedisBackend::client_memory(node).set_bytes_max(redis.memory_bytes.as_usize());
     let Some(address) = redis.listen else { return Ok(None) };
     let mut options = RedisOptions::default();
     options.connections_max = redis.connections_max;

@@ -307,6 +307,7 @@ mod tests {
         ("redis.threads", "redis.threads)"),
         ("redis.connections_max", "redis.connections_max"),
         ("redis.output_bytes", "redis.output_bytes"),
+        ("redis.memory_bytes", "redis.memory_bytes"),
         ("redis.builtin_databases", "redis.builtin_databases"),
         ("node.cluster", "node.cluster != identity.cluster"),
         ("node.region", "node.region != identity.region"),

@@ -36,7 +36,7 @@ impl RecentSamples {
         let took = self.0.iter().map(|(_, took)| *took).sum();
         let rates = tallies.into_iter().filter(|(_, (sampled, _))| *sampled >= SAMPLED_MIN).filter_map(|((ns, key), (_, counts))| {
             let [reads, writes] = counts.map(|count| per_second(count, took));
-            Some(HotKeyRate { key: format!("{ns}/{}", Key::new(key.to_vec()).ok()?), reads, writes })
+            Some(HotKeyRate { key: format!("{ns}/{}", Key::from_slice(&key[..key.len().min(Key::BYTES_MAX)]).ok()?), reads, writes })
         });
         let mut hot: Vec<HotKeyRate> = rates.collect();
         hot.sort_by(|a, b| (b.reads + b.writes).total_cmp(&(a.reads + a.writes)));

@@ -62,6 +62,8 @@ impl RequestTotals {
             }
             "store_memory_hits_total" | "copies_hits_total" => counts.key_hits += count,
             "store_memory_misses_total" | "copies_misses_total" => counts.key_misses += count,
+            "redis_commands_total" => counts.redis_commands += count,
+            "redis_unsupported_total" | "redis_refusals_total" => counts.redis_refused += count,
             "store_refused_full_total" => counts.refused_full += count,
             _ => {}
         }
@@ -124,6 +126,8 @@ fn point(before: &RequestTotals, after: &RequestTotals, took: Duration, end: Wal
         key_misses: rate(|counts| counts.key_misses),
         page_hits: rate(|counts| counts.page_hits),
         page_misses: rate(|counts| counts.page_misses),
+        redis_commands: rate(|counts| counts.redis_commands),
+        redis_refused: rate(|counts| counts.redis_refused),
         p50_ms: after.quantile_ms(before, 0.5),
         p99_ms: after.quantile_ms(before, 0.99),
     }

@@ -4,6 +4,7 @@
 //! Fields may only be added: `messages.json` pins them.
 
 use bytes::Bytes;
+use isochrone_command::internal::RefusedCommand;
 use isochrone_node::SigningState;
 use serde::{Deserialize, Serialize};
 
@@ -70,6 +71,8 @@ pub(crate) struct DaemonReport {
     /// How many names get their certificate from ACME.
     pub(crate) acme_names: usize,
     pub(crate) certificate_problems: Vec<CertificateProblem>,
+    /// The Redis commands that clients have called and Isochrone lacks.
+    pub(crate) refused_commands: Vec<RefusedCommand>,
 }
 
 /// The cluster's last backup.
@@ -142,6 +145,9 @@ pub(crate) struct TrafficPoint {
     /// Hits in the proxy's cache.
     pub(crate) page_hits: f64,
     pub(crate) page_misses: f64,
+    pub(crate) redis_commands: f64,
+    /// Redis commands that are not supported, or failed for lack of rights, a quorum or capacity.
+    pub(crate) redis_refused: f64,
     /// Median latency of API requests.
     pub(crate) p50_ms: Option<f64>,
     pub(crate) p99_ms: Option<f64>,

@@ -47,6 +47,7 @@ impl DaemonSurvey {
         Some(DaemonReport {
             acme_names,
             certificate_problems,
+            refused_commands: isochrone_command::RedisBackend::refused_commands(node).list(),
             brief: self.summary(),
             level: level.to_owned(),
             sentence: health.sentence,

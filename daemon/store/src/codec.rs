@@ -271,7 +271,7 @@ pub(crate) fn parse_record_row(row: &[u8]) -> Result<(Slot, Namespace, Kind, Key
 /// Parses a row key of the `names` table.
 pub(crate) fn parse_name_row(row: &[u8]) -> Result<(Namespace, Kind, Key), CorruptBytes> {
     let (ns, kind, key) = namespace_of_name(row)?;
-    let key = Key::from_slice(key).map_err(|_| CorruptBytes)?;
+    let key = Key::long(key).map_err(|_| CorruptBytes)?;
     Ok((ns, kind, key))
 }
 

@@ -15,6 +15,9 @@ use crate::eventual::memory::BorrowedName;
 use crate::eventual::parts;
 use crate::{Observer, Page, Placed, ReadError, Store, WriteError, WriteSet};
 
+/// A page ends once its keys have this size. Only long keys reach it before the page's limit on their number.
+pub const PAGE_KEY_BYTES_MAX: usize = 4 << 20;
+
 /// What the namespaces take of a store's budgets.
 #[derive(Debug, Clone)]
 pub struct StoreUsage {
@@ -51,7 +54,7 @@ pub trait ReplicaStore {
     fn has_only_cached_keys(&self, ns: &Namespace) -> bool;
 
     /// Counts a slot's evictable values in `ns` that have not expired by `now`, and that `flush` has not removed.
-    fn count_cached_values(&self, slot: Slot, ns: &Namespace, now: WallMicros, flush: Option<Version>) -> u64;
+    fn count_cached_values(&self, slot: Slot, ns: &Namespace, now: WallMicros, flush: Option<Version>, only_expiring: bool) -> u64;
 
     /// Sets whether evictable keys may be stored outside the tables, where releases before cluster format 5 do not find them. The default
     /// is true. Once it is allowed by this call or used by a write, the evictable keys in the tables are migrated.
@@ -125,8 +128,8 @@ impl ReplicaStore for Store {
         !self.may_have_rows(ns)
     }
 
-    fn count_cached_values(&self, slot: Slot, ns: &Namespace, now: WallMicros, flush: Option<Version>) -> u64 {
-        self.shared.cache.count_values(slot, ns, now, flush)
+    fn count_cached_values(&self, slot: Slot, ns: &Namespace, now: WallMicros, flush: Option<Version>, only_expiring: bool) -> u64 {
+        self.shared.cache.count_values(slot, ns, now, flush, only_expiring)
     }
 
     fn allow_cache_files(&self, is_allowed: bool) {

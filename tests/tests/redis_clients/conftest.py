@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from daemons import DATABASES, NAMESPACES, Daemon, three_regions
+from daemons import DATABASES, NAMESPACES, Daemon, cluster, three_regions
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -20,6 +20,14 @@ def state_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 @pytest.fixture(scope="session")
 def regions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Daemon]]:
     with three_regions(tmp_path_factory.mktemp("shared")) as daemons:
+        daemons[0].apply(DATABASES)
+        yield daemons
+
+
+@pytest.fixture(scope="session")
+def neighbours(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Daemon]]:
+    """Two daemons that share the keys of one region, and one daemon in each of two others."""
+    with cluster(tmp_path_factory.mktemp("neighbours"), ["us-east", "us-east", "eu-west", "ap-northeast"]) as daemons:
         daemons[0].apply(DATABASES)
         yield daemons
 

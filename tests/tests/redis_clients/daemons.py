@@ -1,4 +1,4 @@
-"""The daemons under test: the three regions of `isochrone dev`, or one daemon with its own node file."""
+"""The daemons under test: the three regions of `isochrone dev`, or daemons with their own node files."""
 
 import contextlib
 import json
@@ -6,7 +6,7 @@ import os
 import random
 import signal
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -70,6 +70,11 @@ class Daemon:
         is_spread = len(placement["slots_by_node"]) == len(placement["strong"]["slots_by_node"]) == replicas
         return is_spread and placement["slots_moving"] == 0
 
+    def has_settled(self, members: int) -> bool:
+        """Whether every member has its share of the eventual slots."""
+        placement = json.loads(run([BINARY, "placement", "--admin-url", self.admin, "--output", "json"]))
+        return len(placement["slots_by_node"]) == members and placement["slots_moving"] == 0
+
     def kill(self) -> None:
         os.kill(self.pid, signal.SIGKILL)
         eventually(Path(f"/proc/{self.pid}").exists, False)
@@ -132,23 +137,38 @@ def free_ports(count: int) -> list[int]:
 
 
 @contextlib.contextmanager
-def single_daemon(directory: Path, settings: str = "") -> Iterator[Daemon]:
-    """A cluster of one daemon. `settings` is TOML with dotted keys, and is appended to the node file."""
-    port, http, admin, peer = free_ports(4)
+def cluster(directory: Path, regions: Sequence[str], settings: str = "") -> Iterator[list[Daemon]]:
+    """A daemon for each entry of `regions`, without delays between them. `settings` is TOML with dotted keys, for every node file."""
+    ports = free_ports(4 * len(regions))
+    seeds = [f"127.0.0.1:{port}" for port in ports[3::4]]
     run([BINARY, "certs", "ca", "--dir", directory / "ca"])
-    run([BINARY, "certs", "node", "--ca-dir", directory / "ca", "--region", "us-east", "--dir", directory])
-    (directory / "node.toml").write_text(f"""
-        node.region = "us-east"
-        node.data_dir = "data"
-        peer.listen = "127.0.0.1:{peer}"
-        peer.ca = "ca.crt"
-        peer.cert = "node.crt"
-        peer.key = "node.key"
-        http.listen = "127.0.0.1:{http}"
-        admin.listen = "127.0.0.1:{admin}"
-        redis.listen = "127.0.0.1:{port}"
-        {settings}
-    """)
-    daemon = Daemon("us-east", port, f"http://127.0.0.1:{http}", f"http://127.0.0.1:{admin}", directory, pid=0)
-    with daemon.serving():
+    daemons = []
+    with contextlib.ExitStack() as stack:
+        for number, region in enumerate(regions):
+            port, http, admin, peer = ports[4 * number : 4 * number + 4]
+            home = directory / str(number) if number > 0 else directory
+            run([BINARY, "certs", "node", "--ca-dir", directory / "ca", "--region", region, "--dir", home])
+            (home / "node.toml").write_text(f"""
+                node.region = "{region}"
+                node.data_dir = "data"
+                peer.listen = "127.0.0.1:{peer}"
+                peer.join = {json.dumps(seeds[:number])}
+                peer.ca = "ca.crt"
+                peer.cert = "node.crt"
+                peer.key = "node.key"
+                http.listen = "127.0.0.1:{http}"
+                admin.listen = "127.0.0.1:{admin}"
+                redis.listen = "127.0.0.1:{port}"
+                {settings}
+            """)
+            daemons.append(Daemon(region, port, f"http://127.0.0.1:{http}", f"http://127.0.0.1:{admin}", home, pid=0))
+            stack.enter_context(daemons[-1].serving())
+        if len(daemons) > 1:
+            eventually(lambda: all(daemon.has_settled(len(daemons)) for daemon in daemons), True, seconds=4 * TIMEOUT_SECONDS)
+        yield daemons
+
+
+@contextlib.contextmanager
+def single_daemon(directory: Path, settings: str = "") -> Iterator[Daemon]:
+    with cluster(directory, ["us-east"], settings) as [daemon]:
         yield daemon

@@ -59,9 +59,9 @@ def running(command: Command, log: Path, variables: Mapping[str, str] | None = N
                 child.kill()
 
 
-def eventually(read: Callable[[], object], expected: object) -> None:
+def eventually(read: Callable[[], object], expected: object, seconds: float = TIMEOUT_SECONDS) -> None:
     """Polls until `read` returns the expected value."""
-    deadline = time.monotonic() + TIMEOUT_SECONDS
+    deadline = time.monotonic() + seconds
     while (actual := read()) != expected:
         assert time.monotonic() < deadline, f"expected {expected!r}, but it is still {actual!r}"
         time.sleep(0.05)

@@ -43,7 +43,7 @@ def test_an_invalid_command_leaves_the_connection_usable(daemon, command, error)
 def test_an_unsupported_command_aborts_its_transaction(daemon, key):
     with connect(daemon.port) as connection:
         assert [connection.call("MULTI"), connection.call("SET", key, 1)] == ["+OK", "+QUEUED"]
-        assert connection.call("LPUSH", "list", "a").startswith("-ERR unsupported command")
+        assert connection.call("PFADD", "users", "a").startswith("-ERR unsupported command")
         assert connection.call("EXEC").startswith("-EXECABORT")
         assert connection.call("GET", key) is None
 
@@ -51,8 +51,8 @@ def test_an_unsupported_command_aborts_its_transaction(daemon, key):
 def test_a_key_or_value_past_its_limit_is_rejected(daemon, database, key):
     value_bytes = MIB if database == STRONG else 16 * MIB
     with connect(daemon.port, database) as connection:
-        assert connection.call("SET", key.ljust(1024, "k"), "value", "EX", 1) == "+OK"
-        assert connection.call("SET", key.ljust(1025, "k"), "value").startswith("-ERR")
+        assert connection.call("SET", key.ljust(65536, "k"), "value", "EX", 1) == "+OK"
+        assert connection.call("SET", key.ljust(65537, "k"), "value").startswith("-ERR")
         assert connection.call("SET", key, "kept") == "+OK"
         assert connection.call("SET", key, bytes(value_bytes + 1)).startswith("-ERR")
         assert str(connection.call("SETRANGE", key, value_bytes, "x")).startswith("-ERR")
@@ -66,22 +66,25 @@ def test_a_short_request_cannot_demand_a_reply_larger_than_memory(daemon, databa
         assert connection.call("DEL", key) == 1
 
 
-def test_the_reply_limit_covers_a_transaction_that_select_splits(tmp_path):
-    commands = [("MULTI",), *[("GET", "key"), ("SELECT", 0)] * 33, ("SET", "late", 1)]
+def test_the_memory_budget_covers_a_transaction_that_select_splits(tmp_path):
+    commands = [("MULTI",), *[("GET", "key"), ("SELECT", 0)] * 20, ("SET", "late", 1)]
     with single_daemon(tmp_path) as daemon, connect(daemon.port) as connection:
         assert connection.call("SET", "key", bytes(16 * MIB)) == "+OK"
         assert {connection.call(*command) for command in commands} == {"+OK", "+QUEUED"}
         replies = [len(reply) if isinstance(reply, bytes) else reply for reply in connection.call("EXEC")]
-        assert replies == [16 * MIB, "+OK"] * 32 + [f"-ERR not run, because the replies before it exceed {512 * MIB} bytes"] * 3
+        assert replies[:28] == [16 * MIB, "+OK"] * 14
+        assert all("redis.memory_bytes" in reply for reply in replies[32:])
         assert connection.call("GET", "late") is None
 
 
-def test_a_command_cannot_load_more_than_a_gibibyte(tmp_path):
-    keys = range(65)
-    with single_daemon(tmp_path, 'store.memory_bytes = "4GiB"') as daemon, connect(daemon.port) as connection:
-        assert {connection.call("SETRANGE", key, 16 * MIB - 1, "x") for key in keys} == {16 * MIB}
-        assert f"at most {1024 * MIB} bytes in its keys" in connection.call("EXISTS", *keys)
-        assert connection.call("EXISTS", *keys[:63]) == 63
+def test_a_command_cannot_load_more_than_the_memory_budget_and_a_delete_loads_no_values(tmp_path):
+    keys = range(20)
+    with single_daemon(tmp_path, 'redis.memory_bytes = "16MiB"') as daemon, connect(daemon.port) as connection:
+        assert {connection.call("SETRANGE", key, MIB - 1, "x") for key in keys} == {MIB}
+        assert f"at most {16 * MIB} bytes in its keys and replies (`redis.memory_bytes`)" in connection.call("MGET", *keys)
+        assert len(connection.call("MGET", *keys[:14])) == 14
+        assert connection.call("EXISTS", *keys) == 20
+        assert connection.call("DEL", *keys) == 20
 
 
 def test_a_transaction_of_runaway_scripts_ends_at_its_deadline(tmp_path):

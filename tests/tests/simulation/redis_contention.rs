@@ -10,6 +10,7 @@ use tests::scenario::{Scenario, pause, play};
 use tokio::time::Instant;
 
 use super::redis_scenarios::{DAEMONS, FAR, plan, set_partition};
+use super::strong_watch::watch;
 
 /// Sends each command on its own connection, all at once, to the daemons in turn. Returns the replies and the time until the last one.
 async fn send_at_once(s: &Scenario, daemons: &[usize], database: u32, commands: Vec<String>) -> (Vec<Reply>, Duration) {
@@ -59,6 +60,53 @@ fn r7_writers_of_a_strong_key_in_all_regions_each_get_a_turn() {
     play(&plan(None), async |s| {
         s.settle(DAEMONS).await;
         assert_counts_from_one(&send_at_once(&s, &[0, 1, 2], STRONG, vec!["INCR counter".to_owned(); 18]).await.0);
+    });
+}
+
+/// Each of 50 clients increments `counter` for some seconds. Returns all replies.
+async fn increment_for(s: &Scenario, daemons: &[usize], seconds: u64) -> Vec<Reply> {
+    let client = |daemon: &usize| {
+        s.at(*daemon, async move |node, _| {
+            let until = Instant::now() + Duration::from_secs(seconds);
+            let mut connection = Connection::open(&node);
+            let mut replies = Vec::new();
+            while Instant::now() < until {
+                replies.push(connection.send(STRONG, "INCR counter").await);
+            }
+            replies
+        })
+    };
+    join_all(daemons.iter().cycle().take(50).map(client)).await.concat()
+}
+
+#[test]
+fn r7_writers_of_a_strong_key_in_one_region_share_rounds_and_a_watch_sees_each_write() {
+    play(&plan(None), async |s| {
+        s.settle(DAEMONS).await;
+        pause(5_000).await;
+        let write = async {
+            pause(1_000).await;
+            increment_for(&s, &[0, 3], 10).await
+        };
+        let ((events, _), replies) = tokio::join!(watch(&s, 1, "strong", None, 15), write);
+        assert_counts_from_one(&replies);
+        assert!(replies.len() >= 1000, "{} writes in 10 s", replies.len());
+        assert_eq!(events, Vec::from_iter((1..=replies.len()).map(|count| count.to_string())));
+    });
+}
+
+#[test]
+fn r7_a_watch_sees_pushes_and_pops_that_cancel_out() {
+    play(&plan(None), async |s| {
+        s.settle(DAEMONS).await;
+        pause(5_000).await;
+        let write = async {
+            pause(1_000).await;
+            let commands = ["RPUSH jobs a", "LPOP jobs"].repeat(10).into_iter().map(str::to_owned).collect();
+            send_at_once(&s, &[0], STRONG, commands).await.0
+        };
+        let ((events, _), replies) = tokio::join!(watch(&s, 1, "strong", None, 8), write);
+        assert_eq!(events.len(), replies.iter().filter(|reply| **reply != Reply::Nil).count(), "{events:?}");
     });
 }
 

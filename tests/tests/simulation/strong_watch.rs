@@ -16,7 +16,13 @@ use tokio::time::{Instant, timeout_at};
 use crate::scripted;
 
 /// Watches for `seconds`, and returns the events and the last cursor.
-async fn watch(s: &Scenario, daemon: usize, ns: &str, mut from: Option<Arc<str>>, seconds: u64) -> (Vec<String>, Option<Arc<str>>) {
+pub(super) async fn watch(
+    s: &Scenario,
+    daemon: usize,
+    ns: &str,
+    mut from: Option<Arc<str>>,
+    seconds: u64,
+) -> (Vec<String>, Option<Arc<str>>) {
     let ns = Namespace::new(ns).expect("a name");
     s.at(daemon, async move |node, _| {
         let deadline = Instant::now() + Duration::from_secs(seconds);

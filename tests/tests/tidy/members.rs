@@ -55,7 +55,7 @@ pub(crate) const MEMBERS: &[Member] = &[
         path: "daemon/redis",
         package: "isochrone-redis",
         imports: &[],
-        crates: Some(&["bytes", "itoa", "mlua", "rustc_apfloat", "serde", "serde_json", "sha1", "smallvec", "thiserror", "xxhash-rust"]),
+        crates: Some(&["bytes", "itoa", "mlua", "rmp", "rustc_apfloat", "sha1", "smallvec", "thiserror", "xxhash-rust"]),
         barred: &[],
     },
     Member { path: "daemon/linear", package: "isochrone-linear", imports: &[], crates: Some(&["thiserror"]), barred: &[] },

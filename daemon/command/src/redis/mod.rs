@@ -1,8 +1,10 @@
 //! Redis commands. A front end parses and authorizes them, and the [`RedisBackend`] runs them against a [`RedisDatabase`].
 
-mod channels;
+pub(crate) mod channels;
+pub(crate) mod memory;
+pub(crate) mod refused;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +14,9 @@ use isochrone_redis::{Command, Limits, Protocol, Reply, glob_matches};
 
 pub use channels::{ChannelMessage, Channels, Mailbox, SubscriptionKind};
 
-use crate::Refusal;
+use self::memory::MemoryBudget;
+use self::refused::RefusedCommands;
+use crate::{Refusal, WatchReceiver};
 
 /// What a database number stands for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,6 +109,38 @@ pub struct MemoryUsage {
     pub bytes_max: u64,
 }
 
+/// What a daemon has counted since it started.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct KeyStatistics {
+    /// Reads that found their key.
+    pub hits: u64,
+    /// Reads that did not.
+    pub misses: u64,
+    /// Evicted keys.
+    pub evictions: u64,
+}
+
+/// The size of a database.
+#[derive(Debug, Clone, Copy)]
+pub struct KeyCounts {
+    /// All keys.
+    pub keys: u64,
+    /// Those with a TTL.
+    pub expiring: u64,
+}
+
+/// Learns which keys of a namespace may have changed, in any region. No method may block.
+pub trait KeyListener: Send + Sync {
+    /// A read that starts after the last call for a write sees that write.
+    fn changed(&self, key: &Key);
+
+    /// Any key may have changed.
+    fn missed(&self);
+
+    /// No further calls follow.
+    fn ended(&self);
+}
+
 /// Runs Redis commands. It is called from many threads at once, and bounds the duration of every call.
 pub trait RedisBackend: Send + Sync + 'static {
     /// The databases in the cluster file. This is called for every read from a socket, so it must not lock or allocate.
@@ -141,6 +177,69 @@ pub trait RedisBackend: Send + Sync + 'static {
 
     /// The subscriptions of this daemon's clients.
     fn channels(&self) -> &Channels;
+
+    /// Like [`run`](Self::run), but it may run only the first commands of a pipeline, and at least one.
+    #[doc(hidden)]
+    fn run_some(&self, batch: RedisBatch) -> BoxFuture<'_, Result<Option<Vec<Reply>>, Refusal>> {
+        self.run(batch)
+    }
+
+    /// The budget that the listener shares with the backend.
+    #[doc(hidden)]
+    fn client_memory(&self) -> Arc<MemoryBudget> {
+        Arc::default()
+    }
+
+    /// Where both record the commands that Isochrone lacks.
+    #[doc(hidden)]
+    fn refused_commands(&self) -> Arc<RefusedCommands> {
+        Arc::default()
+    }
+
+    #[doc(hidden)]
+    fn key_statistics(&self) -> KeyStatistics {
+        KeyStatistics::default()
+    }
+
+    /// Returns quickly, with an earlier count if necessary.
+    #[doc(hidden)]
+    fn key_counts<'a>(&'a self, _database: &'a Arc<RedisDatabase>) -> BoxFuture<'a, Option<KeyCounts>> {
+        Box::pin(async { None })
+    }
+
+    /// Waits until the region's other daemons count this one's subscriptions.
+    #[doc(hidden)]
+    fn share_subscriptions(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
+    /// The subscriptions of a channel by name at other daemons.
+    #[doc(hidden)]
+    fn peer_subscriber_count(&self, _ns: &Namespace, _channel: &[u8]) -> usize {
+        0
+    }
+
+    /// The channels or patterns of other daemons' subscribers. A name can appear several times.
+    #[doc(hidden)]
+    fn peer_subscription_names(&self, _ns: &Namespace, _kind: SubscriptionKind) -> Vec<Bytes> {
+        Vec::new()
+    }
+
+    /// Adds a listener until that is dropped.
+    #[doc(hidden)]
+    fn listen<'a>(&'a self, _ns: &'a Namespace, _listener: Weak<dyn KeyListener>) -> BoxFuture<'a, Result<(), Refusal>> {
+        Box::pin(async { Err(no_watches()) })
+    }
+
+    /// Watches all keys from now on.
+    #[doc(hidden)]
+    fn watch_namespace(&self, _ns: &Namespace) -> BoxFuture<'_, Result<WatchReceiver, Refusal>> {
+        Box::pin(async { Err(no_watches()) })
+    }
+}
+
+fn no_watches() -> Refusal {
+    Refusal::Internal { detail: "this backend has no watches".into() }
 }
 
 impl Refusal {

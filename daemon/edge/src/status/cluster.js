@@ -80,6 +80,7 @@ const ratioOf = kind => points => {
 // A chart is a title, a unit, and a function that combines several daemons' points of one time.
 const TRAFFIC_CHARTS = [["Requests/s", UNITS.rate, sumOf("requests")], ["5xx errors/s", UNITS.rate, sumOf("errors")]];
 const PROXY_CHARTS = [["Proxy hit ratio", UNITS.percent, ratioOf("page")]];
+const REDIS_CHARTS = [["Redis commands/s", UNITS.rate, sumOf("redis_commands")], ["Redis commands refused/s", UNITS.rate, sumOf("redis_refused")]];
 const API_CHARTS = [["Latency, p50", UNITS.latency, worstOf("p50_ms")], ["Latency, p99", UNITS.latency, worstOf("p99_ms")], ["Key hit ratio", UNITS.percent, ratioOf("key")]];
 function showCharts(all, { now, point_seconds: step }, range) {
   // Every daemon gets a second to finish its newest point.
@@ -94,7 +95,8 @@ function showCharts(all, { now, point_seconds: step }, range) {
   for (const legend of document.querySelectorAll(".legend")) {
     legend.replaceChildren(...regions.map((region, n) => { const e = make("span", region); e.style.borderColor = colourOf(n); return e; }));
   }
-  fill("traffic-charts", [...TRAFFIC_CHARTS, ...latest.sites ? PROXY_CHARTS : []].map(chart));
+  const hasRedis = all.some(d => [...d.points.values()].some(p => p.redis_commands || p.redis_refused));
+  fill("traffic-charts", [...TRAFFIC_CHARTS, ...latest.sites ? PROXY_CHARTS : [], ...hasRedis ? REDIS_CHARTS : []].map(chart));
   fill("api-charts", API_CHARTS.map(chart));
 }
 

@@ -33,6 +33,11 @@ impl NamespaceLookups {
         self.count(ns, is_hit);
     }
 
+    /// Returns each namespace's hits and misses.
+    pub(crate) fn all(&self) -> Vec<(u64, u64)> {
+        self.0.load().keys().map(|ns| self.of(ns)).collect()
+    }
+
     /// Returns the hits and the misses.
     pub(crate) fn of(&self, ns: &Namespace) -> (u64, u64) {
         self.0.load().get(ns).map_or((0, 0), |counts| (counts.hits.load(Ordering::Relaxed), counts.misses.load(Ordering::Relaxed)))

@@ -19,7 +19,15 @@ use crate::wire::error::ExchangeError;
 /// Other tasks get a turn after this many slots.
 const SLOTS_AT_ONCE: usize = 256;
 
-/// A call of [`wire::COUNT`]. The response is the number of values, or `None` if the receiver cannot count them this way.
+/// Which keys are counted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CountedKeys {
+    All,
+    /// Those with a TTL.
+    Expiring,
+}
+
+/// A call of [`wire::COUNT`] or [`wire::COUNT_EXPIRING`]. The response is the number of values, or `None` if the receiver cannot count them this way.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct CountRequest {
     ns: Namespace,
@@ -30,27 +38,41 @@ pub(super) struct CountRequest {
 
 impl ReadPath {
     /// Counts the values of an evictable namespace that have not expired. Returns `None` if the caller must list them instead.
-    pub(crate) async fn count(&self, view: &ClusterView, ns: &Namespace, session: Session, timeout: Duration) -> Option<u64> {
+    pub(crate) async fn count(
+        &self,
+        view: &ClusterView,
+        ns: &Namespace,
+        counted: CountedKeys,
+        session: Session,
+        timeout: Duration,
+    ) -> Option<u64> {
         let requests = self.assign_slots(view, ns).into_iter().map(|(node, slots)| {
             let request = CountRequest { ns: ns.clone(), slots, session: session.clone() };
-            async move { self.count_at(node, &request, timeout).await.ok().flatten() }
+            async move { self.count_at(node, &request, counted, timeout).await.ok().flatten() }
         });
         join_all(requests).await.into_iter().sum()
     }
 
-    async fn count_at(&self, node: NodeId, request: &CountRequest, timeout: Duration) -> Result<Option<u64>, ExchangeError> {
+    async fn count_at(
+        &self,
+        node: NodeId,
+        request: &CountRequest,
+        counted: CountedKeys,
+        timeout: Duration,
+    ) -> Result<Option<u64>, ExchangeError> {
         if node == self.local.id() {
-            return self.count_here(request, Instant::now() + timeout).await;
+            return self.count_here(request, counted, Instant::now() + timeout).await;
         }
-        wire::read(&self.local.mesh.ask(node, Call::new(wire::COUNT, wire::encode(request), timeout)).await?)
+        let service = if counted == CountedKeys::All { wire::COUNT } else { wire::COUNT_EXPIRING };
+        wire::read(&self.local.mesh.ask(node, Call::new(service, wire::encode(request), timeout)).await?)
     }
 
-    /// Serves [`wire::COUNT`].
-    pub(crate) async fn serve_count(&self, body: &PeerBytes, deadline: Instant) -> Result<Bytes, ExchangeError> {
-        Ok(wire::encode(&self.count_here(&wire::read(body)?, deadline).await?))
+    /// Serves a peer's request.
+    pub(crate) async fn serve_count(&self, body: &PeerBytes, counted: CountedKeys, deadline: Instant) -> Result<Bytes, ExchangeError> {
+        Ok(wire::encode(&self.count_here(&wire::read(body)?, counted, deadline).await?))
     }
 
-    async fn count_here(&self, request: &CountRequest, deadline: Instant) -> Result<Option<u64>, ExchangeError> {
+    async fn count_here(&self, request: &CountRequest, counted: CountedKeys, deadline: Instant) -> Result<Option<u64>, ExchangeError> {
         let CountRequest { ns, slots, session } = request;
         if !self.store.has_only_cached_keys(ns) {
             return Ok(None);
@@ -65,7 +87,8 @@ impl ReadPath {
             if !slots.iter().all(|slot| view.receives_writes(self.local.id(), ns, *slot)) {
                 return Err(ExchangeError::NotReplica);
             }
-            count += slots.iter().map(|slot| self.store.count_cached_values(*slot, ns, now, flush)).sum::<u64>();
+            let only_expiring = counted == CountedKeys::Expiring;
+            count += slots.iter().map(|slot| self.store.count_cached_values(*slot, ns, now, flush, only_expiring)).sum::<u64>();
             tokio::task::yield_now().await;
         }
         Ok(Some(count))

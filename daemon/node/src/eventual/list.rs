@@ -10,6 +10,7 @@ use isochrone_config::NamespaceSpec;
 use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Key, Kind, Namespace, NodeId, Slot};
 use isochrone_replica::Session;
+use isochrone_store::internal::PAGE_KEY_BYTES_MAX;
 use tokio::time::{Instant, timeout_at};
 
 use super::read::check_level;
@@ -198,7 +199,8 @@ impl ReadPath {
                 }
             }
             next = page.next;
-            if next.is_none() || entries.len() >= limit {
+            let key_bytes: usize = entries.iter().map(|entry| entry.listed.key.as_bytes().len()).sum();
+            if next.is_none() || entries.len() >= limit || key_bytes > PAGE_KEY_BYTES_MAX {
                 break;
             }
         }

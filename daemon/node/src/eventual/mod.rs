@@ -8,7 +8,7 @@ mod change_order;
 pub(crate) mod cluster_watermarks;
 mod compression;
 pub(crate) mod copies;
-mod count;
+pub(crate) mod count;
 pub(crate) mod find;
 pub(crate) mod idle_streams;
 pub(crate) mod list;

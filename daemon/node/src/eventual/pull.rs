@@ -5,6 +5,7 @@ use bytes::Bytes;
 use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, lock};
 use isochrone_replica::Entry;
+use isochrone_store::internal::PAGE_KEY_BYTES_MAX;
 
 use crate::cluster::view::ClusterView;
 use crate::eventual::announcements::is_announced;
@@ -64,7 +65,12 @@ impl StateExchange {
     /// # Errors
     /// If the request fails or its response is invalid.
     pub(crate) async fn pull_page(&self, node: NodeId, names: &[RecordName], class: Traffic) -> Result<PulledPage, ExchangeError> {
-        let asked = &names[..names.len().min(NAMES_MAX)];
+        let mut key_bytes = 0;
+        let fits = |(_, _, key): &&RecordName| {
+            key_bytes += key.as_bytes().len();
+            key_bytes <= PAGE_KEY_BYTES_MAX
+        };
+        let asked = &names[..names.iter().take(NAMES_MAX).take_while(fits).count()];
         let body = wire::encode(&PullRequest { names: asked.to_vec() });
         let sent = body.len();
         let call = Call { service: wire::PULL, class, deadline: self.local.options.read_deadline, body, retries: true };

@@ -8,23 +8,25 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, Refusal, ReplyBudget};
+use isochrone_command::internal::{MEMORY_POLL, MemoryBudget, MemoryCharge, UNCHARGED_BYTES};
+use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, Refusal};
 use isochrone_ident::{Key, NodeId};
 use isochrone_redis::Reply;
 use tokio::time::Instant;
 
-use super::execution::{BatchShape, Executed, Role};
+use super::execution::{Executed, Role};
 use super::forwarding::{Forwarded, UnderLocks};
 use super::hand_over::RouteTicket;
-use super::home_locks::{HomeLocks, LockOptions};
+use super::home_locks::HomeLocks;
 use super::index_order::PipelineRound;
-use super::keyspace::{KeyPlace, KeyRouter};
+use super::router::{KeyPlace, KeyRouter};
+use super::shape::BatchShape;
 use super::{BATCH_TIMEOUT, RedisPath};
 use crate::cluster::home_state::{HAND_OVER_POLL, HomePhase};
 use crate::cluster::view::ClusterView;
 use crate::options::Mutation;
 
-/// A reply for each command, or `None` if a watched key has changed.
+/// A reply for each command of a transaction, or for the first few of a pipeline. `None` if a watched key has changed.
 type Replies = Result<Option<Vec<Reply>>, Refusal>;
 
 /// Where commands run.
@@ -46,6 +48,10 @@ struct HomePart {
     commands: Vec<usize>,
 }
 
+fn reply_bytes(replies: &[Reply]) -> usize {
+    replies.iter().map(Reply::encoded_bytes_max).sum()
+}
+
 fn part_of(batch: &RedisBatch, commands: Vec<Vec<Bytes>>) -> RedisBatch {
     let mut part = RedisBatch::new(Arc::clone(&batch.database), commands, batch.protocol);
     part.is_transaction = batch.is_transaction;
@@ -53,7 +59,7 @@ fn part_of(batch: &RedisBatch, commands: Vec<Vec<Bytes>>) -> RedisBatch {
 }
 
 impl RedisPath {
-    /// Runs a client's batch.
+    /// Runs a client's batch. A pipeline stops once its replies would fill a message.
     pub(crate) async fn run(self: &Arc<Self>, batch: RedisBatch) -> Replies {
         self.check_ready(&batch.database).await?;
         while self.local.home.phase() == HomePhase::Connecting {
@@ -70,7 +76,7 @@ impl RedisPath {
                 drop(routed);
                 Box::pin(self.run_strong(batch)).await
             }
-            _ => self.run_at(routed, batch, Instant::now() + BATCH_TIMEOUT).await,
+            _ => self.run_at(routed, &batch, Instant::now() + BATCH_TIMEOUT).await,
         }
     }
 
@@ -98,49 +104,46 @@ impl RedisPath {
     }
 
     /// Runs a batch at one daemon. What another daemon declines runs here. While a home is changing, the batch waits (C3).
-    async fn run_at(self: &Arc<Self>, routed: (Route, RouteTicket), mut batch: RedisBatch, deadline: Instant) -> Replies {
+    async fn run_at(self: &Arc<Self>, routed: (Route, RouteTicket), batch: &RedisBatch, deadline: Instant) -> Replies {
         let (mut route, mut ticket) = routed;
-        let mut replies = Vec::new();
-        let error = loop {
+        let mut reserved = None;
+        loop {
             let result = match route {
-                Route::Home(home) => Box::pin(self.forward(home, &batch, None, deadline)).await,
-                Route::Several if batch.is_transaction => Box::pin(self.run_under_locks(&batch, deadline)).await.map(Forwarded::Done),
-                _ => self.execute(&batch, Role::Coordinator, deadline).await.map(Forwarded::Done),
+                Route::Home(home) => Box::pin(self.forward(home, batch, None, deadline)).await?,
+                Route::Several if batch.is_transaction => Forwarded::Done(Box::pin(self.run_under_locks(batch, deadline)).await?),
+                _ => Forwarded::Done(self.execute(batch, Role::Coordinator, deadline).await?),
             };
-            let refusal = match result {
-                Ok(Forwarded::Done(Executed::Declined)) if route != Route::Here => {
-                    route = Route::Here;
-                    continue;
-                }
-                Ok(Forwarded::Done(Executed::Aborted | Executed::Declined)) => return Ok(None),
-                Ok(Forwarded::Done(Executed::Ran(mut ran))) => {
-                    batch.commands.drain(..ran.len());
-                    replies.append(&mut ran);
-                    if batch.commands.is_empty() {
+            match result {
+                Forwarded::Done(Executed::Declined) if route != Route::Here => route = Route::Here,
+                Forwarded::Done(Executed::Aborted | Executed::Declined) => return Ok(None),
+                Forwarded::Done(Executed::Ran(replies)) => {
+                    let bytes = if matches!(route, Route::Home(_)) && reserved.is_none() { reply_bytes(&replies) } else { 0 };
+                    if bytes <= UNCHARGED_BYTES || self.state.memory.has_room(bytes) || BatchShape::of(&batch.commands, &[]).may_write {
                         return Ok(Some(replies));
                     }
-                    continue;
+                    // Reads can be repeated.
+                    drop((replies, ticket));
+                    reserved = Some(Box::pin(self.reserve_memory(bytes, deadline)).await?);
+                    (route, ticket) = self.route_again(batch, deadline).await?;
                 }
-                Ok(Forwarded::Done(Executed::Moved)) => {
+                Forwarded::Done(Executed::Moved) => {
                     drop(ticket);
-                    match self.route_again(&batch, deadline).await {
-                        Ok(routed) => {
-                            (route, ticket) = routed;
-                            continue;
-                        }
-                        Err(refusal) => refusal,
-                    }
+                    (route, ticket) = self.route_again(batch, deadline).await?;
                 }
-                Ok(Forwarded::Failed(error)) => break Reply::Encoded(error),
-                Err(refusal) => refusal,
-            };
-            if replies.is_empty() {
-                return Err(refusal);
+                Forwarded::Failed(error) => return Ok(Some(vec![Reply::Encoded(error); batch.commands.len()])),
             }
-            break refusal.to_redis_reply();
-        };
-        replies.extend(std::iter::repeat_n(error, batch.commands.len()));
-        Ok(Some(replies))
+        }
+    }
+
+    async fn reserve_memory(&self, bytes: usize, deadline: Instant) -> Result<MemoryCharge, Refusal> {
+        let mut charge = MemoryCharge::new(&self.state.memory);
+        while !charge.try_grow(bytes) {
+            if Instant::now() + MEMORY_POLL >= deadline {
+                return Err(MemoryBudget::exhausted());
+            }
+            tokio::time::sleep(MEMORY_POLL).await;
+        }
+        Ok(charge)
     }
 
     async fn route_again(&self, batch: &RedisBatch, deadline: Instant) -> Result<(Route, RouteTicket), Refusal> {
@@ -163,8 +166,7 @@ impl RedisPath {
         let places = BTreeMap::from_iter(parts.iter().flat_map(|(home, part)| part.keys.iter().map(|key| (key, place_of(*home)))));
         let mut locks = HomeLocks::new(self);
         for (home, part) in &parts {
-            let options = LockOptions { may_wait: true, wants_records: false, deadline };
-            if locks.lock(*home, &batch.database.namespace, part.keys.clone(), options).await.is_none() {
+            if !locks.lock(*home, &batch.database.namespace, part.keys.clone(), deadline).await {
                 return Ok(Executed::Moved);
             }
         }
@@ -228,7 +230,7 @@ impl RedisPath {
         for (index, command) in batch.commands.iter().enumerate() {
             let shape = BatchShape::of([command], &[]);
             let home = homes[shape.keys.first()?];
-            if shape.spans_keys || shape.keys.iter().any(|key| homes[key] != home) {
+            if shape.spans_keys() || shape.keys.iter().any(|key| homes[key] != home) {
                 return None;
             }
             parts.entry(home).or_default().commands.push(index);
@@ -254,64 +256,89 @@ impl RedisPath {
                 self.route(&batch.database, &shape).is_ok_and(|(other, _)| other == route)
             };
             batch.watched = check.watched.iter().filter(shares_route).cloned().collect();
-            if self.run_at((Route::Here, Arc::clone(&ticket)), check, deadline).await?.is_none() {
+            if self.run_at((Route::Here, Arc::clone(&ticket)), &check, deadline).await?.is_none() {
                 return Ok(None);
             } else if route != Route::Several {
-                return self.run_at((route, ticket), batch, deadline).await;
+                return self.run_at((route, ticket), &batch, deadline).await;
             }
         }
+        Ok(Some(self.run_in_rounds(&batch).await))
+    }
+
+    async fn run_in_rounds(self: &Arc<Self>, batch: &RedisBatch) -> Vec<Reply> {
         // A read must take the same route as the writes of its key, or it could overtake them.
         let may_write = BatchShape::of(&batch.commands, &[]).may_write;
         let mut replies = vec![Reply::Nil; batch.commands.len()];
-        let mut budget = ReplyBudget::default();
         let mut waiting = VecDeque::from_iter(0..batch.commands.len());
-        while !waiting.is_empty() {
-            if let Some(error) = budget.exceeded() {
-                for index in waiting {
-                    replies[index] = error.clone();
-                }
-                break;
-            }
-            let ticket = self.state.away.ticket();
-            let mut by_route = BTreeMap::<_, Vec<usize>>::new();
-            let mut round = PipelineRound::default();
-            let mut deferred = Vec::new();
-            while let Some(&next) = waiting.front() {
-                let command = &batch.commands[next];
-                let mut shape = BatchShape::of([command], &[]);
-                if !shape.spans_keys && self.orders_indexes() && round.defers(command, &shape) {
-                    deferred.extend(waiting.pop_front());
-                    continue;
-                }
-                shape.may_write = may_write;
-                let route = self.route(&batch.database, &shape).map_or(Route::Here, |(route, _)| route);
-                let is_barrier = route == Route::Several || shape.spans_keys;
-                // After a hand-over, a key's later commands take another route, and must not overtake the earlier ones.
-                let has_switched = !Arc::ptr_eq(&ticket, &self.state.away.ticket());
-                if (is_barrier || has_switched) && !by_route.is_empty() {
+        let mut bytes = 0;
+        let mut charge = MemoryCharge::new(&self.state.memory);
+        // The caller runs the commands without a reply again, which must not repeat a write.
+        let mut writes_end = 0;
+        while let Some(&first) = waiting.front() {
+            if bytes > self.local.options.batch_bytes {
+                if !batch.is_transaction && first >= writes_end.max(1) {
+                    replies.truncate(first);
                     break;
-                }
-                by_route.entry(route).or_default().push(next);
-                waiting.pop_front();
-                if is_barrier {
+                } else if !charge.try_grow(bytes) {
+                    for index in waiting {
+                        replies[index] = MemoryBudget::exhausted().to_redis_reply();
+                    }
                     break;
                 }
             }
-            for index in deferred.into_iter().rev() {
-                waiting.push_front(index);
-            }
-            let parts = Vec::from_iter(by_route.iter().map(|(route, indexes)| {
-                let part = part_of(&batch, indexes.iter().map(|index| batch.commands[*index].clone()).collect());
-                self.run_at((*route, Arc::clone(&ticket)), part, Instant::now() + BATCH_TIMEOUT)
-            }));
+            let (by_route, ticket) = self.next_round(batch, may_write, &mut waiting);
+            let run_part = |(route, indexes): (&Route, &Vec<usize>)| {
+                let part = part_of(batch, indexes.iter().map(|index| batch.commands[*index].clone()).collect());
+                let routed = (*route, Arc::clone(&ticket));
+                async move { self.run_at(routed, &part, Instant::now() + BATCH_TIMEOUT).await }
+            };
+            let parts = Vec::from_iter(by_route.iter().map(run_part));
             drop(ticket);
             for (indexes, ran) in by_route.values().zip(join_all(parts).await) {
                 let ran = ran.map_or_else(|refusal| vec![refusal.to_redis_reply(); indexes.len()], Option::unwrap_or_default);
-                budget.charge(&ran);
-                indexes.iter().zip(ran).for_each(|(index, reply)| replies[*index] = reply);
+                bytes += reply_bytes(&ran);
+                waiting.extend(&indexes[ran.len()..]);
+                for (&index, reply) in indexes.iter().zip(ran) {
+                    replies[index] = reply;
+                    if may_write && index >= writes_end && BatchShape::of([&batch.commands[index]], &[]).may_write {
+                        writes_end = index + 1;
+                    }
+                }
+            }
+            waiting.make_contiguous().sort_unstable();
+        }
+        replies
+    }
+
+    /// Takes the first commands that can run at their homes concurrently.
+    fn next_round(&self, batch: &RedisBatch, may_write: bool, waiting: &mut VecDeque<usize>) -> (BTreeMap<Route, Vec<usize>>, RouteTicket) {
+        let ticket = self.state.away.ticket();
+        let mut by_route = BTreeMap::<_, Vec<usize>>::new();
+        let mut round = PipelineRound::default();
+        let mut deferred = Vec::new();
+        while let Some(&next) = waiting.front() {
+            let command = &batch.commands[next];
+            let mut shape = BatchShape::of([command], &[]);
+            if !shape.spans_keys() && self.orders_indexes() && round.defers(command, &shape) {
+                deferred.extend(waiting.pop_front());
+                continue;
+            }
+            shape.may_write = may_write;
+            let route = self.route(&batch.database, &shape).map_or(Route::Here, |(route, _)| route);
+            let is_barrier = route == Route::Several || shape.spans_keys();
+            // After a hand-over, a key's later commands take another route, and must not overtake the earlier ones.
+            let has_switched = !Arc::ptr_eq(&ticket, &self.state.away.ticket());
+            if (is_barrier || has_switched) && !by_route.is_empty() {
+                break;
+            }
+            by_route.entry(route).or_default().push(next);
+            waiting.pop_front();
+            if is_barrier {
+                break;
             }
         }
-        Ok(Some(replies))
+        waiting.extend(deferred);
+        (by_route, ticket)
     }
 
     /// Runs a batch with strong keys. A pipeline is one transaction if it is small enough, which saves round trips.
@@ -319,49 +346,56 @@ impl RedisPath {
         let is_divisible = !batch.is_transaction && batch.commands.len() > 1;
         let is_mixed = batch.database.strong_keys.is_some();
         if !(is_divisible && is_mixed) {
-            match self.run_contended(batch.clone()).await {
+            match self.run_contended(&batch).await {
                 Err(Refusal::TransactionTooLarge { .. } | Refusal::ValueTooLarge { .. }) if is_divisible => {}
                 replies => return replies,
             }
         }
-        let (mut replies, mut budget) = (Vec::new(), ReplyBudget::default());
+        let mut replies = Vec::new();
+        let mut bytes = 0;
         for command in &batch.commands {
-            if let Some(error) = budget.exceeded() {
-                replies.resize(batch.commands.len(), error);
-                break;
-            }
             let part = part_of(&batch, vec![command.clone()]);
             let ran = match self.route(&part.database, &BatchShape::of(&part.commands, &[])) {
                 Ok((Route::Strong, ticket)) => {
                     drop(ticket);
-                    self.run_contended(part).await
+                    self.run_contended(&part).await
                 }
-                Ok(routed) => self.run_at(routed, part, Instant::now() + BATCH_TIMEOUT).await,
+                Ok(routed) => self.run_at(routed, &part, Instant::now() + BATCH_TIMEOUT).await,
                 Err(refusal) => Err(refusal),
             };
             let ran = ran.map_or_else(|refusal| vec![refusal.to_redis_reply()], Option::unwrap_or_default);
-            budget.charge(&ran);
+            bytes += reply_bytes(&ran);
             replies.extend(ran);
+            if bytes > self.local.options.batch_bytes {
+                break;
+            }
         }
         Ok(Some(replies))
     }
 
     /// After a conflict, the batch moves to the owner of its first strong key. Contenders then take turns there, whereas retries from
-    /// where they are would starve the most distant region.
-    async fn run_contended(self: &Arc<Self>, batch: RedisBatch) -> Replies {
+    /// where they are would starve the most distant region. For a while, further writers of that key go there at once.
+    async fn run_contended(self: &Arc<Self>, batch: &RedisBatch) -> Replies {
         let deadline = Instant::now() + BATCH_TIMEOUT;
-        match self.execute(&batch, Role::FirstTry, deadline).await? {
-            Executed::Ran(replies) => return Ok(Some(replies)),
-            Executed::Aborted => return Ok(None),
-            Executed::Declined | Executed::Moved => {}
+        let shape = BatchShape::of(&batch.commands, &batch.watched);
+        let view = self.local.view.load_full();
+        let namespace_of = |key: &Key| batch.database.namespace_of(key.as_bytes());
+        let is_all_strong = shape.keys.iter().all(|key| view.is_strong(namespace_of(key)));
+        let slot = shape.keys.first().map(|key| ClusterView::slot(namespace_of(key), key.as_bytes()));
+        let Some(slot) = slot else { return self.run_at((Route::Here, self.state.away.ticket()), batch, deadline).await };
+        if !(shape.may_write && !shape.overwrites && self.state.contended_slots.has(slot)) {
+            match self.execute(batch, Role::FirstTry, deadline).await? {
+                Executed::Ran(replies) => return Ok(Some(replies)),
+                Executed::Aborted => return Ok(None),
+                Executed::Declined => self.state.contended_slots.insert(slot),
+                Executed::Moved => {}
+            }
         }
-        let (view, keys) = (self.local.view.load_full(), BatchShape::of(&batch.commands, &batch.watched).keys);
-        let places = keys.iter().map(|key| (batch.database.namespace_of(key.as_bytes()), key));
-        let owner = places.clone().next().filter(|_| places.clone().all(|(ns, _)| view.is_strong(ns))).and_then(|(ns, key)| {
-            let strong = &self.strong_path.strong;
-            Some(strong.owner(&*strong.configuration(ClusterView::slot(ns, key.as_bytes()))?))
-        });
-        let owner = owner.filter(|owner| *owner != self.local.id() && self.is_available(*owner));
-        self.run_at((owner.map_or(Route::Here, Route::Home), self.state.away.ticket()), batch, deadline).await
+        let strong = &self.strong_path.strong;
+        let route = match strong.configuration(slot).map(|configuration| strong.owner(&configuration)) {
+            Some(owner) if is_all_strong && owner != self.local.id() && self.is_available(owner) => Route::Home(owner),
+            _ => Route::Here,
+        };
+        self.run_at((route, self.state.away.ticket()), batch, deadline).await
     }
 }

@@ -1,35 +1,45 @@
-//! Runs a batch at this daemon: loads its keys from wherever they are, runs the commands, and commits their effects.
+//! Runs a batch at this daemon: locks and loads its keys wherever they are, runs the commands, and commits their effects.
+//!
+//! A script is suspended while a further key or a listing is fetched. Nothing is stored before the commit, so an [`Interruption`] can
+//! always start the batch again.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use isochrone_command::internal::{MEMORY_POLL, MemoryBudget};
 use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, Refusal};
 use isochrone_ident::{Key, NodeId};
-use isochrone_redis::{Batch, Command, Effect, Outcome, Reply};
-use tokio::time::Instant;
+use isochrone_redis::internal::BatchProgress;
+use isochrone_redis::{Batch, Keyspace, Reply};
+use tokio::time::{Instant, sleep};
 
 use super::forwarding::UnderLocks;
 use super::home_locks::HomeLocks;
-use super::index_order::Writes;
 use super::interpreters::{interpreter_for, run_long};
-use super::keyspace::{BatchKeys, KeyPlace, KeyRouter, Missing};
+use super::keyspace::{BatchKeys, Missing};
+use super::listing::ListingRequest;
 use super::local::LoadedKey;
-use super::{BATCH_TIMEOUT, RedisPath, records, spec_of};
+use super::router::{KeyPlace, KeyRouter};
+use super::shape::{BatchShape, borrowed};
+use super::{BATCH_TIMEOUT, RedisPath, spec_of};
 use crate::cluster::slot_locks::SlotGuard;
 use crate::cluster::view::ClusterView;
 use crate::options::Mutation;
 
 /// The longest pause before a batch that lost a conflict runs again.
 const CONFLICT_PAUSE_MAX_MS: u64 = 50;
-/// A script that still needs further keys this close to its deadline is refused.
-const COMMIT_RESERVE: Duration = Duration::from_secs(2);
+/// A script that still needs data this close to its deadline is refused.
+const COMMIT_RESERVE: Duration = Duration::from_secs(1);
+/// A script that must start again after finding this many keys locks every slot. It would otherwise collide again.
+const LOCK_ALL_KEYS: usize = 64;
+/// A batch with more keys may take as long as a script.
+const QUICK_KEYS_MAX: usize = 1024;
 
 /// How an execution ended.
 #[derive(Clone)]
 pub(super) enum Executed {
-    /// A reply for each command, or for the first few of a forwarded pipeline.
+    /// A reply for each command, or for the first few of a pipeline.
     Ran(Vec<Reply>),
     /// A watched key has changed.
     Aborted,
@@ -39,8 +49,28 @@ pub(super) enum Executed {
     Moved,
 }
 
+/// Why an attempt has applied nothing.
+pub(super) enum Interruption {
+    Ended(Executed),
+    Failed(Refusal),
+    /// A lock was held, and waiting for it could deadlock.
+    Collision,
+    /// A strong key has changed.
+    Conflict,
+    /// The batch needs this much of the memory budget.
+    Memory(usize),
+    /// A command outside a script needs a listing, which is fetched without locks.
+    Listing(ListingRequest),
+}
+
+impl From<Refusal> for Interruption {
+    fn from(refusal: Refusal) -> Self {
+        Self::Failed(refusal)
+    }
+}
+
 /// Why this daemon runs a batch.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Role {
     /// Its client is here. It declines the batch after a conflict on a strong key.
     FirstTry,
@@ -58,69 +88,30 @@ impl Role {
     }
 }
 
-fn borrowed(arguments: &[Bytes]) -> Vec<&[u8]> {
-    arguments.iter().map(AsRef::as_ref).collect()
-}
-
-/// What is known of commands before they run.
-pub(super) struct BatchShape {
-    /// The valid keys that they name.
-    pub(super) keys: BTreeSet<Key>,
-    pub(super) may_write: bool,
-    has_script: bool,
-    /// Whether one of them can depend on keys that it does not name, as a script or a listing does, or must follow all earlier writes.
-    pub(super) spans_keys: bool,
-    /// Whether their replies and effects are the same whatever the keys hold.
-    pub(super) overwrites: bool,
-    /// Whether their effects are.
-    pub(super) needs_no_state: bool,
-    /// Whether none of them counts as a use of its keys.
-    pub(super) only_inspects: bool,
-}
-
-impl BatchShape {
-    pub(super) fn of<'a>(commands: impl IntoIterator<Item = &'a Vec<Bytes>>, watched: &[(Key, KeyVersion)]) -> Self {
-        let (keys, is_blind) = (watched.iter().map(|(key, _)| key.clone()).collect(), watched.is_empty());
-        let mut shape = Self {
-            keys,
-            may_write: false,
-            has_script: false,
-            spans_keys: false,
-            overwrites: is_blind,
-            needs_no_state: is_blind,
-            only_inspects: true,
-        };
-        for arguments in commands.into_iter().map(|arguments| borrowed(arguments)) {
-            let Ok(command) = Command::resolve(&arguments) else { continue };
-            shape.keys.extend(command.keys(&arguments).filter_map(|key| Key::from_slice(key).ok()));
-            shape.may_write |= command.may_write();
-            shape.only_inspects &= command.only_inspects();
-            shape.has_script |= command.is_script();
-            shape.spans_keys |= command.is_script() || command.keys(&arguments).next().is_none();
-            shape.overwrites &= command.overwrites(&arguments);
-            shape.needs_no_state &= command.overwrites(&arguments) || command.deletes();
-        }
-        shape
-    }
-}
-
-/// The result of running the commands once.
-enum Attempt {
-    Ran(Vec<Reply>, Outcome),
-    Aborted,
-    Lacks(Missing),
+/// How a group's strong key is loaded. A busy key was probably last written here, and then a turn needs no read (R7).
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum StrongRead {
+    Quorum,
+    MayGuess,
+    /// The replies are valid only if the commit writes that key.
+    Guessed,
 }
 
 pub(super) struct Execution<'a> {
     pub(super) path: &'a Arc<RedisPath>,
-    batch: &'a RedisBatch,
+    pub(super) batch: &'a RedisBatch,
+    /// The batch's commands. A pipeline is cut to its first when memory is short.
+    commands: &'a [Vec<Bytes>],
     /// Other clients' batches on the same key, which share the commit.
-    followers: &'a [&'a RedisBatch],
+    pub(super) followers: &'a [&'a RedisBatch],
     pub(super) role: Role,
+    /// Its keys include those that a script has found.
     pub(super) shape: BatchShape,
     pub(super) keys: BatchKeys<'a>,
     pub(super) strong_guards: Vec<SlotGuard>,
     pub(super) home_locks: HomeLocks<'a>,
+    pub(super) locks_all_slots: bool,
+    pub(super) strong_read: StrongRead,
     /// Set for a part of a larger batch, so that all parts agree on what has expired.
     fixed_now_ms: Option<i64>,
     pub(super) deadline: Instant,
@@ -188,59 +179,50 @@ impl<'a> Execution<'a> {
         deadline: Instant,
     ) -> Self {
         let batch = batches[0];
-        let mut keys = BatchKeys::new(KeyRouter { path, view, database: &batch.database, is_chosen: role.is_forwarded() });
+        let router = KeyRouter { path, view, database: &batch.database, is_chosen: role.is_forwarded() };
+        let request_bytes = batch.commands.iter().flatten().map(Bytes::len).sum();
+        let mut keys = BatchKeys::new(router, request_bytes);
         keys.is_stand_in = role == Role::StandIn;
-        let home_locks = HomeLocks::new(path);
+        keys.only_inspects = shape.only_inspects;
+        keys.ignores_strings = shape.ignores_strings;
         Self {
             path,
             batch,
+            commands: &batch.commands,
             followers: &batches[1..],
             role,
             shape,
             keys,
             strong_guards: Vec::new(),
-            home_locks,
+            home_locks: HomeLocks::new(path),
+            locks_all_slots: false,
+            strong_read: if batches.len() > 1 { StrongRead::MayGuess } else { StrongRead::Quorum },
             fixed_now_ms: None,
             deadline,
         }
     }
 
     async fn run(&mut self) -> Result<Executed, Refusal> {
-        let (seed, declared) = (self.path.state.seed(), self.shape.keys.len());
+        let seed = self.path.state.seed();
+        let declared = self.shape.keys.len();
         loop {
-            if let Some(ended) = self.load().await? {
-                return Ok(ended);
-            }
-            let attempt = if self.shape.has_script { run_long(|| self.attempt(seed)) } else { self.attempt(seed) }?;
-            match attempt {
-                Attempt::Aborted => return Ok(Executed::Aborted),
-                Attempt::Lacks(Missing::Failed(refusal)) => return Err(refusal),
-                Attempt::Lacks(Missing::OtherHome) => return Ok(Executed::Declined),
-                Attempt::Lacks(Missing::Key(key)) => {
-                    let max = (self.shape.keys.len() - declared) as u64;
-                    if max > 1 && Instant::now() + COMMIT_RESERVE >= self.deadline {
-                        let what = "keys that are not in KEYS, because each costs a round trip".into();
-                        return Err(Refusal::TransactionTooLarge { what, max, setting: "fixed".into() });
-                    }
-                    self.shape.keys.insert(key);
-                }
-                Attempt::Lacks(Missing::Listing(request)) => {
+            let interruption = match self.attempt(seed).await {
+                Ok(replies) => return Ok(Executed::Ran(replies)),
+                Err(interruption) => interruption,
+            };
+            let was_guess = std::mem::replace(&mut self.strong_read, StrongRead::Quorum) == StrongRead::Guessed;
+            match interruption {
+                Interruption::Conflict | Interruption::Collision | Interruption::Listing(_) if was_guess => self.unload_all(),
+                Interruption::Ended(executed) => return Ok(executed),
+                Interruption::Failed(refusal) => return Err(refusal),
+                Interruption::Collision => {
                     self.release_locks();
-                    let listing = Box::pin(self.path.list(self.keys.router, &request)).await?;
-                    self.keys.listings.insert(request, listing);
-                    // A listing takes as long as the database is large, and has its own timeouts.
-                    self.deadline = self.deadline.max(Instant::now() + BATCH_TIMEOUT / 2);
+                    self.locks_all_slots = !self.role.is_forwarded() && self.shape.keys.len() > declared + LOCK_ALL_KEYS;
                 }
-                Attempt::Ran(replies, outcome) => {
-                    if self.role.is_forwarded() && self.is_too_large_to_forward(&replies) {
-                        return Ok(Executed::Declined);
-                    } else if self.commit(outcome).await? {
-                        return Ok(Executed::Ran(replies));
-                    } else if self.role == Role::FirstTry {
-                        return Ok(Executed::Declined);
-                    }
-                    self.pause_after_conflict().await?;
-                }
+                Interruption::Conflict if self.role == Role::FirstTry => return Ok(Executed::Declined),
+                Interruption::Conflict => self.pause_after_conflict().await?,
+                Interruption::Memory(bytes) => Box::pin(self.wait_for_memory(bytes)).await?,
+                Interruption::Listing(request) => Box::pin(self.list_without_locks(request)).await?,
             }
             if Instant::now() >= self.deadline {
                 return Err(Refusal::DeadlineBefore);
@@ -248,15 +230,146 @@ impl<'a> Execution<'a> {
         }
     }
 
-    async fn pause_after_conflict(&mut self) -> Result<(), Refusal> {
-        self.keys = BatchKeys::new(self.keys.router);
-        self.keys.is_stand_in = self.role == Role::StandIn;
+    /// Runs and commits the commands. After an interruption other than a conflict, the loaded entries are unchanged.
+    async fn attempt(&mut self, seed: u64) -> Result<Vec<Reply>, Interruption> {
+        self.load_named_keys().await?;
+        self.keys.now_ms = self.fixed_now_ms.unwrap_or_else(|| self.path.now_ms());
+        self.check_watched()?;
+        let mut progress = BatchProgress::new(seed);
+        let mut replies = Vec::with_capacity(self.commands.len());
+        if let Err(interruption) = self.run_commands(&mut progress, &mut replies).await {
+            self.with_batch(progress, |batch| drop(batch))?;
+            return Err(interruption);
+        }
+        let bytes = progress.memory_bytes();
+        let mut outcome = self.with_batch(progress, |batch| batch.commit())?;
+        let steps = self.run_followers(&mut replies, &mut outcome, bytes)?;
+        if self.role.is_forwarded() && self.is_too_large_to_forward(&replies) {
+            return Err(Interruption::Ended(Executed::Declined));
+        }
+        self.commit(outcome, steps).await?;
+        Ok(replies)
+    }
+
+    fn check_watched(&mut self) -> Result<(), Interruption> {
+        for (key, version) in &self.batch.watched {
+            if self.keys.entry(key.as_bytes()).is_err() {
+                return Err(self.keys.take_missing().into_interruption());
+            } else if self.keys.get(key).map(|held| held.loaded.version(self.keys.now_ms)) != Some(*version) {
+                self.keys.release_local();
+                return Err(Interruption::Ended(Executed::Aborted));
+            }
+        }
+        Ok(())
+    }
+
+    /// Lends `work` the batch. Dropping that undoes its changes.
+    pub(super) fn with_batch<T>(&mut self, progress: BatchProgress, work: impl FnOnce(Batch<'_>) -> T) -> Result<T, Refusal> {
+        let limits = self.path.limits(spec_of(self.keys.router.view, &self.batch.database.namespace)?);
+        let interpreter = interpreter_for(&self.path.state.scripts)?;
+        let now_ms = self.keys.now_ms;
+        let batch = Batch::resume(&mut self.keys, &interpreter, &limits, now_ms, progress);
+        Ok(work(batch))
+    }
+
+    pub(super) fn may_take_long(&self) -> bool {
+        self.shape.has_script || self.shape.keys.len() > QUICK_KEYS_MAX
+    }
+
+    async fn run_commands(&mut self, progress: &mut BatchProgress, replies: &mut Vec<Reply>) -> Result<(), Interruption> {
+        let mut has_waited = false;
+        loop {
+            let commands = &self.commands[replies.len()..];
+            let reply_bytes_max = if self.batch.is_transaction { usize::MAX } else { self.path.local.options.batch_bytes };
+            let deadline = self.deadline;
+            let may_take_long = self.may_take_long();
+            let stop;
+            (*progress, stop) = self.with_batch(std::mem::take(progress), |mut batch| {
+                let stop = run_long(may_take_long, || run_until_stopped(&mut batch, commands, replies, reply_bytes_max, deadline));
+                (batch.suspend(), stop)
+            })?;
+            self.keys.charge(progress.memory_bytes())?;
+            match stop {
+                BatchStop::Done if has_waited => return self.check_homes(),
+                BatchStop::Done => return Ok(()),
+                BatchStop::Deadline => return Err(Refusal::DeadlineBefore.into()),
+                BatchStop::NotLoaded => Box::pin(self.fetch_missing(progress)).await?,
+            }
+            has_waited = true;
+        }
+    }
+
+    async fn fetch_missing(&mut self, progress: &mut BatchProgress) -> Result<(), Interruption> {
+        let missing = self.keys.take_missing();
+        if self.shape.has_script && Instant::now() + COMMIT_RESERVE >= self.deadline {
+            let what = "seconds to fetch the keys that are not in KEYS, and its listings".into();
+            let max = (BATCH_TIMEOUT - COMMIT_RESERVE).as_secs();
+            return Err(Refusal::TransactionTooLarge { what, max, setting: "fixed".into() }.into());
+        }
+        match missing {
+            Missing::Key(key) => self.load_found_keys(key, progress).await,
+            Missing::Listing(request) if progress.has_script() => self.keys.list_for_script(self.path, request, self.deadline).await,
+            other => Err(other.into_interruption()),
+        }
+    }
+
+    async fn list_without_locks(&mut self, request: ListingRequest) -> Result<(), Refusal> {
         self.release_locks();
+        loop {
+            match self.keys.list(self.path, request.clone(), self.deadline).await {
+                Ok(()) => break,
+                Err(Interruption::Memory(bytes)) => self.wait_for_memory(bytes).await?,
+                Err(Interruption::Failed(refusal)) => return Err(refusal),
+                Err(_) => return Err(Refusal::DeadlineBefore),
+            }
+        }
+        // A listing takes as long as the database is large, and has its own timeouts.
+        if !self.shape.has_script {
+            self.deadline = self.deadline.max(Instant::now() + BATCH_TIMEOUT / 2);
+        }
+        Ok(())
+    }
+
+    fn unload_all(&mut self) {
+        self.keys.clear();
+        self.release_locks();
+    }
+
+    async fn pause_after_conflict(&mut self) -> Result<(), Refusal> {
+        self.unload_all();
         let random = xxhash_rust::xxh3::xxh3_64(&self.path.state.seed().to_le_bytes());
-        tokio::time::sleep(Duration::from_millis(random % CONFLICT_PAUSE_MAX_MS)).await;
+        sleep(Duration::from_millis(random % CONFLICT_PAUSE_MAX_MS)).await;
         if Instant::now() >= self.deadline {
             let detail = "its keys kept changing until the timeout".into();
             return Err(Refusal::TransactionConflict { detail, retry_after: Duration::from_millis(CONFLICT_PAUSE_MAX_MS) });
+        }
+        Ok(())
+    }
+
+    /// Holds neither memory nor locks meanwhile, so that waiting batches cannot block each other (R8).
+    async fn wait_for_memory(&mut self, bytes: usize) -> Result<(), Refusal> {
+        self.unload_all();
+        self.strong_guards.clear();
+        self.keys.memory.set(0);
+        if !self.batch.is_transaction && self.commands.len() > 1 {
+            self.commands = &self.commands[..1];
+            self.followers = &[];
+            self.shape = BatchShape::of(self.commands, &self.batch.watched);
+            return Ok(());
+        }
+        let bytes_max = self.path.state.memory.bytes_max();
+        if bytes > bytes_max {
+            let what = "bytes in its keys and replies (`redis.memory_bytes`)".into();
+            return Err(Refusal::TransactionTooLarge { what, max: bytes_max as u64, setting: "redis.memory_bytes".into() });
+        }
+        // It may need more than it has found out so far.
+        while !self.keys.memory.try_grow(bytes_max.min(bytes + bytes / 2)) {
+            sleep(MEMORY_POLL).await;
+            if Instant::now() + COMMIT_RESERVE >= self.deadline {
+                return Err(MemoryBudget::exhausted());
+            } else if self.keys.memory.try_grow(bytes) {
+                break;
+            }
         }
         Ok(())
     }
@@ -265,115 +378,31 @@ impl<'a> Execution<'a> {
     fn is_too_large_to_forward(&self, replies: &[Reply]) -> bool {
         replies.iter().map(Reply::encoded_bytes_max).sum::<usize>() > self.path.local.options.frame_bytes - (1 << 10)
     }
+}
 
-    fn attempt(&mut self, seed: u64) -> Result<Attempt, Refusal> {
-        let now_ms = self.fixed_now_ms.unwrap_or_else(|| self.path.now_ms());
-        self.keys.now_ms = now_ms;
-        let version_of = |key| self.keys.keys.get(key).map(|key| key.loaded.version(now_ms));
-        if self.batch.watched.iter().any(|(key, version)| version_of(key) != Some(*version)) {
-            self.keys.release_local();
-            return Ok(Attempt::Aborted);
-        }
-        let limits = self.path.limits(spec_of(self.keys.router.view, &self.batch.database.namespace)?);
-        let interpreter = interpreter_for(&self.path.state.scripts)?;
-        let is_divisible = self.role.is_forwarded() && !self.batch.is_transaction;
-        let mut replies = Vec::with_capacity(self.batch.commands.len());
-        let mut batch = Batch::new(&mut self.keys, &interpreter, &limits, now_ms, seed);
-        for arguments in &self.batch.commands {
-            let Ok(reply) = batch.run(&borrowed(arguments)) else {
-                drop(batch);
-                let unknown = || Missing::Failed(Refusal::Internal { detail: "a command did not say what it lacks".into() });
-                return Ok(Attempt::Lacks(self.keys.missing.take().unwrap_or_else(unknown)));
-            };
-            replies.push(reply);
-            if Instant::now() >= self.deadline {
-                return Err(Refusal::DeadlineBefore);
-            } else if is_divisible && batch.reply_bytes() > self.path.local.options.batch_bytes {
-                break;
-            }
-        }
-        let (bytes, mut outcome) = (batch.reply_bytes() + batch.written_bytes(), batch.commit());
-        self.run_followers(&mut replies, &mut outcome, bytes)?;
-        Ok(Attempt::Ran(replies, outcome))
-    }
+enum BatchStop {
+    Done,
+    Deadline,
+    NotLoaded,
+}
 
-    /// Runs followers until the group's replies and writes, of which `bytes` exist already, would fill a message. Drops the others.
-    /// None fits after a pipeline that was cut short.
-    fn run_followers(&mut self, replies: &mut Vec<Reply>, outcome: &mut Outcome, mut bytes: usize) -> Result<(), Refusal> {
-        let (path, now_ms) = (self.path, self.keys.now_ms);
-        for (index, follower) in self.followers.iter().enumerate() {
-            // Watchers of a strong key must see each client's write.
-            let may_write = outcome.effects.is_empty() || self.keys.keys.values().all(|key| key.place != KeyPlace::Strong);
-            let limits = path.limits(spec_of(self.keys.router.view, &follower.database.namespace)?);
-            let interpreter = interpreter_for(&path.state.scripts)?;
-            let mut batch = Batch::new(&mut self.keys, &interpreter, &limits, now_ms, path.state.seed());
-            let run = |arguments: &Vec<Bytes>| {
-                let reply = batch.run(&borrowed(arguments)).ok()?;
-                let fits = bytes + batch.reply_bytes() + batch.written_bytes() <= path.local.options.batch_bytes;
-                (fits && (may_write || batch.written_bytes() == 0) && Instant::now() < self.deadline).then_some(reply)
-            };
-            let Some(ran) = follower.commands.iter().map(run).collect::<Option<Vec<_>>>() else {
-                self.followers = &self.followers[..index];
-                break;
-            };
-            bytes += batch.reply_bytes() + batch.written_bytes();
-            replies.extend(ran);
-            outcome.effects.extend(batch.commit().effects);
+fn run_until_stopped(
+    batch: &mut Batch<'_>,
+    commands: &[Vec<Bytes>],
+    replies: &mut Vec<Reply>,
+    reply_bytes_max: usize,
+    deadline: Instant,
+) -> BatchStop {
+    for arguments in commands {
+        let Ok(reply) = batch.run(&borrowed(arguments)) else { return BatchStop::NotLoaded };
+        replies.push(reply);
+        if Instant::now() >= deadline {
+            return BatchStop::Deadline;
+        } else if batch.reply_bytes() > reply_bytes_max {
+            break;
         }
-        Ok(())
     }
-
-    /// Stores the effects, and publishes the messages. Returns `false`, with nothing applied, if a strong key has changed.
-    async fn commit(&mut self, outcome: Outcome) -> Result<bool, Refusal> {
-        let (path, now_ms, deadline) = (self.path, self.keys.now_ms, self.deadline);
-        let mut effects: BTreeMap<Bytes, Vec<Effect>> = BTreeMap::new();
-        outcome.effects.into_iter().for_each(|(key, effect)| effects.entry(key).or_default().push(effect));
-        let (mut strong, mut local, mut remote) = (Vec::new(), Vec::new(), BTreeMap::<_, Vec<_>>::new());
-        for (name, key) in &mut self.keys.keys {
-            let effects = effects.remove(name.as_bytes()).unwrap_or_default();
-            path.local.traffic.count_key(&key.loaded.spec.name, name.as_bytes(), !effects.is_empty());
-            if effects.iter().all(|effect| *effect == Effect::Expired) && !self.shape.needs_no_state {
-                path.local.lookups.count(&key.loaded.spec.name, key.loaded.exists(now_ms));
-            }
-            match key.place {
-                KeyPlace::Strong => strong.push((&mut key.loaded, effects)),
-                _ if effects.iter().all(|effect| *effect == Effect::Expired) => {}
-                KeyPlace::Remote(home) => {
-                    remote.entry(home).or_default().extend(records::commands_for(name.as_bytes(), key.initial_type, effects));
-                }
-                KeyPlace::Unreachable if !effects.last().is_some_and(records::is_plain) || key.loaded.spec.ttl_max.is_some() => {
-                    return Err(Refusal::NoReplica { detail: "only SET and DEL work without one; nothing was applied".into() });
-                }
-                KeyPlace::Local | KeyPlace::Unreachable => local.push((&mut key.loaded, effects)),
-            }
-        }
-        let mut is_partly_applied = strong.iter().any(|(_, effects)| !effects.is_empty());
-        let is_conditional = !self.shape.overwrites && !path.local.options.has_planted_bug(Mutation::CommitWithoutCondition);
-        if !strong.is_empty() && !Box::pin(path.commit_strong(strong, is_conditional, now_ms, deadline)).await? {
-            return Ok(false);
-        }
-        self.strong_guards.clear();
-        let own = Writes::of_effects(local.iter().flat_map(|(_, effects)| effects));
-        let goes_first = |_: &NodeId, commands: &mut Vec<Vec<Bytes>>| path.orders_indexes() && Writes::of_commands(commands) < own;
-        let earlier = BTreeMap::from_iter(remote.extract_if(.., goes_first));
-        if !earlier.is_empty() {
-            Box::pin(path.apply_at_homes(&self.batch.database, earlier, &mut self.home_locks, now_ms, deadline)).await?;
-            is_partly_applied = true;
-        }
-        let (has_local, guards) = (!local.is_empty(), std::mem::take(&mut self.keys.guards).into_values().collect());
-        let committed = path.commit_local(self.keys.router.view, local, guards, now_ms, deadline).await;
-        committed.map_err(|refusal| if is_partly_applied { partly_applied(&refusal.to_string()) } else { refusal })?;
-        is_partly_applied |= has_local;
-        self.keys.release_local();
-        for key in std::mem::take(&mut self.keys.keys).into_values().filter(|_| !is_partly_applied && remote.is_empty()) {
-            path.unload(key.loaded);
-        }
-        if !remote.is_empty() {
-            Box::pin(path.apply_at_homes(&self.batch.database, remote, &mut self.home_locks, now_ms, deadline)).await?;
-        }
-        outcome.messages.into_iter().for_each(|(channel, payload)| path.publish(&self.batch.database.namespace, channel, payload));
-        Ok(true)
-    }
+    BatchStop::Done
 }
 
 pub(super) fn partly_applied(cause: &str) -> Refusal {

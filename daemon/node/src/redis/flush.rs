@@ -56,7 +56,7 @@ impl RedisPath {
     async fn flush_strong(self: &Arc<Self>, view: &ClusterView, database: &RedisDatabase, ns: &Namespace) -> Result<(), Refusal> {
         let (mut keys, mut after) = (Vec::new(), None);
         loop {
-            let page = self.list_namespace(view, ns, &Bytes::new(), after, STRONG_PAGE_KEYS).await?;
+            let page = self.list_namespace(view, ns, &Bytes::new(), after, STRONG_PAGE_KEYS, None).await?;
             keys.extend(page.entries.into_iter().map(|listed| listed.key).filter(|key| database.namespace_of(key.as_bytes()) == ns));
             if keys.len() > STRONG_KEYS_MAX {
                 let what = "strong keys to flush (use SCAN and DEL)".into();
@@ -66,7 +66,7 @@ impl RedisPath {
             after = Some(next);
         }
         let delete = |key| async move {
-            self.write_strong(ns.clone(), key, WriteOp::Delete, Preconditions::default(), Instant::now() + BATCH_TIMEOUT).await
+            self.write_strong(ns.clone(), key, WriteOp::Delete, Preconditions::default(), Vec::new(), Instant::now() + BATCH_TIMEOUT).await
         };
         let deletes: Vec<_> = keys.into_iter().map(delete).collect();
         let deleted = stream::iter(deletes).buffer_unordered(CONCURRENT_DELETES).try_collect().await;
@@ -85,7 +85,11 @@ impl RedisPath {
             }
             let facts = vec![(FLUSHES, Some(wire::encode(&all))), (HLC_HIGH, Some(wire::encode(&self.local.stamps.last())))];
             self.store.commit(WriteSet { facts, ..WriteSet::default() }).await?;
+            let flushed: Vec<_> = flushes.iter().filter(|flush| is_new(flush)).collect();
             self.local.flushes.set(all);
+            for (ns, _) in flushed {
+                self.watching.watches.listeners.notify(ns, |listener| listener.missed());
+            }
             self.state.flushed.notify_one();
         }
         Ok(self.flush_times())

@@ -11,9 +11,10 @@ use isochrone_redis::{Protocol, Reply};
 use tokio::time::Instant;
 
 use super::RedisPath;
-use super::execution::{BatchShape, Executed, Role, partly_applied};
+use super::execution::{Executed, Role, partly_applied};
 use super::home_locks::HomeLocks;
 use super::messages::{ForwardedBatch, ForwardedOutcome, RedisRequest};
+use super::shape::BatchShape;
 use crate::cluster::view::ClusterView;
 use crate::options::Mutation;
 

@@ -10,19 +10,37 @@ use std::time::Duration;
 
 use isochrone_command::{RedisBatch, Refusal};
 use isochrone_config::Retention;
-use isochrone_ident::{Key, Namespace, lock};
+use isochrone_ident::{Key, Namespace, Slot, lock};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::RedisPath;
-use super::execution::{BatchShape, Executed, Role};
-use super::keyspace::{KeyPlace, KeyRouter};
+use super::execution::{Executed, Role};
+use super::router::{KeyPlace, KeyRouter};
+use super::shape::BatchShape;
 
 const GROUP_BATCHES_MAX: usize = 256;
 /// A batch with more arguments runs alone.
 const BATCH_ARGUMENTS_MAX: usize = 1024;
 /// A group has the earliest deadline of its batches, so theirs must be within this of the oldest batch's.
 const DEADLINE_SPREAD_MAX: Duration = Duration::from_secs(1);
+
+/// How long after a conflict the writers of a strong key go to its owner.
+const CONTENDED_FOR: Duration = Duration::from_secs(5);
+
+/// The strong slots in which a write has lost a conflict, and when.
+#[derive(Default)]
+pub(super) struct ContendedSlots(Mutex<BTreeMap<Slot, Instant>>);
+
+impl ContendedSlots {
+    pub(super) fn insert(&self, slot: Slot) {
+        lock(&self.0).insert(slot, Instant::now());
+    }
+
+    pub(super) fn has(&self, slot: Slot) -> bool {
+        lock(&self.0).get(&slot).is_some_and(|at| at.elapsed() < CONTENDED_FOR)
+    }
+}
 
 type QueueName = (Key, Namespace);
 /// With `None`, nothing was applied and the batch must run alone.
@@ -47,11 +65,14 @@ struct KeyQueue {
 
 impl KeyQueue {
     /// Takes the oldest batch, and those that can run with it. Drops any of them that has timed out or lost its caller.
-    fn take_group(&self) -> Vec<(u64, QueuedBatch)> {
+    fn take_group(&self, is_strong: bool) -> Vec<(u64, QueuedBatch)> {
         let (mut waiting, mut group) = (lock(&self.waiting), Vec::new());
         let Some(&QueuedBatch { role, deadline, .. }) = waiting.values().next() else { return group };
         let is_near = |other: Instant| other.max(deadline) - other.min(deadline) <= DEADLINE_SPREAD_MAX;
-        for (ticket, next) in waiting.extract_if(.., |_, next| next.role == role && is_near(next.deadline)).take(GROUP_BATCHES_MAX) {
+        // The role decides where an eventual key is.
+        for (ticket, next) in
+            waiting.extract_if(.., |_, next| (is_strong || next.role == role) && is_near(next.deadline)).take(GROUP_BATCHES_MAX)
+        {
             if next.deadline <= Instant::now() {
                 let _ = next.result.send(Some(Err(Refusal::DeadlineBefore)));
             } else if !next.result.is_closed() {
@@ -106,14 +127,14 @@ impl RedisPath {
 
     /// `None` if the batch runs alone: it may need other keys, or it does not take turns.
     fn queue_for(&self, batch: &RedisBatch, shape: &BatchShape, role: Role) -> Option<QueueName> {
-        let is_simple = shape.keys.len() == 1 && !shape.spans_keys && batch.watched.is_empty();
+        let is_simple = shape.keys.len() == 1 && !shape.has_keyless && batch.watched.is_empty();
         let is_small = || batch.commands.iter().map(Vec::len).sum::<usize>() <= BATCH_ARGUMENTS_MAX;
         let key = shape.keys.first().filter(|_| shape.may_write && is_simple && is_small())?;
         let view = self.local.view.load();
         let router = KeyRouter { path: self, view: &view, database: &batch.database, is_chosen: role.is_forwarded() };
         let (spec, _, place) = router.locate(key.as_bytes()).ok()?;
         let takes_turns = match place {
-            KeyPlace::Local => spec.keeping == Retention::Durable,
+            KeyPlace::Local => spec.keeping == Retention::Durable && !shape.has_script,
             KeyPlace::Strong => !shape.overwrites,
             KeyPlace::Remote(_) | KeyPlace::Unreachable => false,
         };
@@ -137,15 +158,17 @@ impl RedisPath {
                     let cancelled = |_| Some(Err(Refusal::OutcomeUnknown { detail: "the request that ran it was cancelled".into() }));
                     return result.unwrap_or_else(cancelled);
                 }
-                _turn = user.queue.turn.lock() => if receiver.is_empty() { self.run_group(&user.queue).await },
+                _turn = user.queue.turn.lock() => if receiver.is_empty() { self.run_group(&user).await },
                 Some(_) = withdraw_at_deadline() => return Some(Err(Refusal::DeadlineBefore)),
             }
         }
     }
 
-    async fn run_group(self: &Arc<Self>, queue: &KeyQueue) {
-        let mut group = queue.take_group();
-        let Some(&(_, QueuedBatch { role, deadline, .. })) = group.iter().min_by_key(|(_, queued)| queued.deadline) else { return };
+    async fn run_group(self: &Arc<Self>, user: &QueueUser<'_>) {
+        let queue = &user.queue;
+        let mut group = queue.take_group(self.local.view.load().is_strong(&user.name.1));
+        let Some(deadline) = group.iter().map(|(_, queued)| queued.deadline).min() else { return };
+        let role = group.iter().map(|(_, queued)| queued.role).max().unwrap_or(Role::Coordinator);
         let batches: Vec<_> = group.iter().map(|(_, queued)| &queued.batch).collect();
         let shape = BatchShape::of(batches.iter().flat_map(|batch| &batch.commands), &[]);
         let (count, mut result) = self.execute_together(&batches, shape, role, deadline).await;
@@ -157,7 +180,8 @@ impl RedisPath {
         for (_, queued) in group {
             let _ = queued.result.send(match &mut result {
                 Err(refusal) if is_shared && depends_on_commands(refusal) => None,
-                Ok(Executed::Declined) if is_shared && role.is_forwarded() => None,
+                Ok(Executed::Declined) if role.is_forwarded() && (is_shared || queued.role != role) => None,
+                Ok(Executed::Moved) if is_shared && queued.role != role => None,
                 Ok(Executed::Ran(replies)) if is_shared => Some(Ok(Executed::Ran(replies.drain(..queued.batch.commands.len()).collect()))),
                 Ok(Executed::Ran(replies)) => Some(Ok(Executed::Ran(std::mem::take(replies)))),
                 other => Some(other.clone()),
@@ -168,6 +192,9 @@ impl RedisPath {
 
 /// Whether nothing was applied, and some batches of the group might succeed alone.
 const fn depends_on_commands(refusal: &Refusal) -> bool {
-    use Refusal::{NoReplica, StoreFull, TooMany, TooStale, ValueTooLarge};
-    matches!(refusal, ValueTooLarge { .. } | TooMany { .. } | StoreFull { .. } | TooStale { .. } | NoReplica { .. })
+    use Refusal::{NoReplica, StoreFull, TooMany, TooStale, TransactionTooLarge, ValueTooLarge};
+    matches!(
+        refusal,
+        TransactionTooLarge { .. } | ValueTooLarge { .. } | TooMany { .. } | StoreFull { .. } | TooStale { .. } | NoReplica { .. }
+    )
 }

@@ -19,7 +19,10 @@ use super::{BATCH_TIMEOUT, RedisPath};
 use crate::cluster::slot_locks::SlotGuard;
 use crate::cluster::view::ClusterView;
 
-const KEYS_PER_REQUEST: usize = 512;
+/// How long a batch waits for a lock out of order. Two such batches can deadlock, and then start again.
+pub(super) const OUT_OF_ORDER_WAIT: Duration = Duration::from_millis(50);
+const REQUEST_KEYS_MAX: usize = 2048;
+const REQUEST_KEY_BYTES_MAX: usize = 512 << 10;
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A batch keeps no more records than this from being evicted.
 const PINNED_BYTES_MAX: usize = 16 << 20;
@@ -61,12 +64,22 @@ pub(super) struct HomeLocks<'a> {
     pub(super) homes: BTreeSet<NodeId>,
 }
 
+/// What a home sends along with its locks.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum WantedRecords {
+    None,
+    /// The records, without the values that a delete does not need.
+    ForDelete,
+    #[default]
+    Whole,
+}
+
 /// How to lock.
 #[derive(Clone, Copy)]
 pub(super) struct LockOptions {
     /// Only if the batch holds no lock at this home or a later one.
     pub(super) may_wait: bool,
-    pub(super) wants_records: bool,
+    pub(super) wanted: WantedRecords,
     pub(super) deadline: Instant,
 }
 
@@ -75,36 +88,57 @@ impl<'a> HomeLocks<'a> {
         Self { path, number: path.state.seed(), homes: BTreeSet::new() }
     }
 
-    /// Locks keys at their home, and returns the records that came with the responses. With `None`, the batch must start again.
-    pub(super) async fn lock(
+    /// The first keys, as far as they fit in a request.
+    pub(super) fn next_request<'k>(keys: impl Iterator<Item = &'k Key>) -> Vec<Key> {
+        let mut bytes = 0;
+        let fits = |key: &&Key| {
+            bytes += key.as_bytes().len();
+            bytes <= REQUEST_KEY_BYTES_MAX
+        };
+        keys.take(REQUEST_KEYS_MAX).take_while(fits).cloned().collect()
+    }
+
+    /// Locks keys at their home. With `false`, the batch must start again.
+    pub(super) async fn lock(&mut self, home: NodeId, ns: &Namespace, mut keys: Vec<Key>, deadline: Instant) -> bool {
+        keys.sort_by_cached_key(|key| ClusterView::slot(ns, key.as_bytes()));
+        let mut left = keys.as_slice();
+        while !left.is_empty() {
+            let keys = Self::next_request(left.iter());
+            left = &left[keys.len()..];
+            if self.lock_some(home, ns, keys, LockOptions { may_wait: true, wanted: WantedRecords::None, deadline }).await.is_none() {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Sends one request, and returns the records of its first keys. Requests must follow the order of the slots.
+    pub(super) async fn lock_some(
         &mut self,
         home: NodeId,
         ns: &Namespace,
-        mut keys: Vec<Key>,
-        LockOptions { may_wait, wants_records, deadline }: LockOptions,
-    ) -> Option<BTreeMap<Key, Option<Record>>> {
+        keys: Vec<Key>,
+        LockOptions { may_wait, wanted, deadline }: LockOptions,
+    ) -> Option<Vec<Option<Record>>> {
         let path = self.path;
-        keys.sort_by_cached_key(|key| ClusterView::slot(ns, key.as_bytes()));
         self.homes.insert(home);
-        let mut records = BTreeMap::new();
         let ticket = path.state.away.ticket();
-        for keys in keys.chunks(KEYS_PER_REQUEST) {
-            let request = LockRequest { locks: self.number, ns: ns.clone(), keys: keys.to_vec(), may_wait, wants_records };
-            let outcome = if home == path.local.id() {
-                path.grant_locks(home, request, deadline).await
-            } else {
-                path.call_while_reachable(home, &RedisRequest::Lock(request), deadline).await?
-            };
-            match outcome {
-                LockOutcome::Locked(found) => records.extend(keys.iter().cloned().zip(found)),
-                LockOutcome::Away if home != path.local.id() => {
-                    path.state.away.report(home, &ticket);
-                    return None;
-                }
-                LockOutcome::Away | LockOutcome::Busy => return None,
+        let request = LockRequest { locks: self.number, ns: ns.clone(), keys, may_wait, wants_records: wanted != WantedRecords::None };
+        let is_for_delete = wanted == WantedRecords::ForDelete;
+        let outcome = if home == path.local.id() {
+            path.grant_locks(home, request, is_for_delete, deadline).await
+        } else {
+            let request = if is_for_delete { RedisRequest::LockToDelete(request) } else { RedisRequest::Lock(request) };
+            path.call_while_reachable(home, &request, deadline).await?
+        };
+        match outcome {
+            LockOutcome::Locked(records) => Some(records),
+            LockOutcome::Away if home != path.local.id() => {
+                path.state.away.report(home, &ticket);
+                None
             }
+            LockOutcome::Away | LockOutcome::Busy => None,
         }
-        Some(records)
     }
 }
 
@@ -124,7 +158,7 @@ impl Drop for HomeLocks<'_> {
 
 impl RedisPath {
     /// Serves a [`LockRequest`]. Unless it succeeds, the holder has no locks here afterwards.
-    pub(super) async fn grant_locks(&self, holder: NodeId, request: LockRequest, deadline: Instant) -> LockOutcome {
+    pub(super) async fn grant_locks(&self, holder: NodeId, request: LockRequest, is_for_delete: bool, deadline: Instant) -> LockOutcome {
         let view = self.local.view.load_full();
         let mut locked = self.state.granted.take(holder, request.locks).unwrap_or_else(|| LockedKeys::new(Arc::clone(&view), deadline));
         if !Arc::ptr_eq(&locked.view.placement, &view.placement) {
@@ -132,7 +166,7 @@ impl RedisPath {
         }
         locked.until = deadline.min(Instant::now() + BATCH_TIMEOUT);
         let Some(spec) = view.namespace(&request.ns) else { return LockOutcome::Busy };
-        let wait_until = if request.may_wait { deadline } else { Instant::now() };
+        let wait_until = if request.may_wait { deadline } else { Instant::now() + OUT_OF_ORDER_WAIT };
         for slot in request.keys.iter().map(|key| ClusterView::slot(&spec.name, key.as_bytes())).collect::<BTreeSet<_>>() {
             if !view.reads_here(spec, slot) || self.is_home_moving(&view, spec, slot) {
                 return LockOutcome::Busy;
@@ -145,29 +179,38 @@ impl RedisPath {
         if !self.local.home.is_serving() {
             return if self.local.home.phase().is_away() { LockOutcome::Away } else { LockOutcome::Busy };
         }
-        let records = if request.wants_records { self.pin_records(spec, request.keys, &mut locked) } else { Vec::new() };
+        let records = if request.wants_records { self.pin_records(spec, request.keys, is_for_delete, &mut locked) } else { Vec::new() };
         lock(&self.state.granted.granted).insert((holder, request.locks), locked);
         self.state.granted.added.notify_one();
         LockOutcome::Locked(records)
     }
 
     /// Returns the first records, as far as they fit in a response. The holder reads the others one by one.
-    fn pin_records(&self, spec: &NamespaceSpec, keys: Vec<Key>, locked: &mut LockedKeys) -> Vec<Option<Record>> {
+    fn pin_records(&self, spec: &NamespaceSpec, keys: Vec<Key>, is_for_delete: bool, locked: &mut LockedKeys) -> Vec<Option<Record>> {
         let mut records = Vec::new();
         let mut bytes = 0;
         for key in keys {
-            let loaded = LoadedKey::missing(spec, key);
-            let Ok(record) = self.read_local(&loaded) else { break };
-            bytes += record.as_ref().map_or(0, Record::bytes);
-            if locked.pinned_bytes + bytes > PINNED_BYTES_MAX {
-                break;
+            let mut loaded = LoadedKey::missing(spec, key);
+            loaded.is_only_inspected = is_for_delete;
+            let Ok(mut record) = self.read_local(&loaded) else { break };
+            if is_for_delete {
+                record = record.map(|record| self.without_value(spec, record));
             }
-            locked.records.extend(record.clone().map(|record| (loaded.key, record)));
+            let record_bytes = record.as_ref().map_or(0, Record::bytes);
+            bytes += record_bytes;
+            // A plain value is deleted in the same way whatever has become of it.
+            if let Some(record) = record.as_ref().filter(|record| !is_for_delete || record.as_object().is_some())
+                && locked.pinned_bytes + record_bytes <= PINNED_BYTES_MAX
+            {
+                locked.pinned_bytes += record_bytes;
+                locked.records.insert(loaded.key, record.clone());
+            }
             if bytes <= self.local.options.frame_bytes / 2 {
                 records.push(record);
+            } else if bytes > PINNED_BYTES_MAX {
+                break;
             }
         }
-        locked.pinned_bytes += bytes;
         records
     }
 

@@ -11,7 +11,7 @@ use isochrone_ident::{Key, NodeId};
 use isochrone_redis::{Effect, Entry, Value};
 
 use super::RedisPath;
-use super::execution::BatchShape;
+use super::shape::BatchShape;
 use crate::options::Mutation;
 
 const ENTRY_COMMANDS: [&str; 10] = ["set", "setex", "psetex", "setnx", "getset", "mset", "msetnx", "hset", "hmset", "hsetnx"];

@@ -1,11 +1,13 @@
 //! The Lua interpreters. One cannot move between threads, so each thread has its own.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use isochrone_command::Refusal;
 use isochrone_redis::{Interpreter, ScriptCache};
+use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::Instant;
 
@@ -23,8 +25,7 @@ pub(super) fn interpreter_for(cache: &Arc<ScriptCache>) -> Result<Rc<Interpreter
         if let Some((_, interpreter)) = held.iter().find(|(held, _)| Arc::ptr_eq(held, cache)) {
             return Ok(Rc::clone(interpreter));
         }
-        let started = Instant::now();
-        let interpreter = Interpreter::new(Arc::clone(cache), move || started.elapsed());
+        let interpreter = Interpreter::new(Arc::clone(cache), thread_time_clock());
         let interpreter = Rc::new(interpreter.map_err(|error| Refusal::Internal { detail: error.to_string().into() })?);
         held.insert(0, (Arc::clone(cache), Rc::clone(&interpreter)));
         held.truncate(INTERPRETERS_MAX);
@@ -32,8 +33,29 @@ pub(super) fn interpreter_for(cache: &Arc<ScriptCache>) -> Result<Rc<Interpreter
     })
 }
 
+/// The thread's processor time. Reading it is a system call, so that is done at most once a millisecond. A simulation's time stands still
+/// while a script runs, and so does this.
+fn thread_time_clock() -> impl Fn() -> Duration {
+    let last: Cell<Option<(Instant, Duration)>> = Cell::new(None);
+    move || {
+        let now = Instant::now();
+        if let Some((read_at, time)) = last.get()
+            && now - read_at < Duration::from_millis(1)
+        {
+            return time;
+        }
+        let time = Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
+        last.set(Some((now, time)));
+        time
+    }
+}
+
 /// Runs work that may take up to a script's time limit. On the mesh's runtime, other tasks move to another thread in the meantime, so
 /// that heartbeats continue.
-pub(super) fn run_long<T>(work: impl FnOnce() -> T) -> T {
-    if Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread { tokio::task::block_in_place(work) } else { work() }
+pub(super) fn run_long<T>(may_take_long: bool, work: impl FnOnce() -> T) -> T {
+    if may_take_long && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+        tokio::task::block_in_place(work)
+    } else {
+        work()
+    }
 }

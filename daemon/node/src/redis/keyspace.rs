@@ -1,176 +1,338 @@
 //! The keys of one attempt to run a batch.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Bound;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use isochrone_command::{RedisDatabase, Refusal};
-use isochrone_config::{Mode, NamespaceSpec, Retention};
-use isochrone_ident::{Key, NodeId, Slot};
-use isochrone_redis::{Entry, Keyspace, NotLoaded, ScanPage, ValueType};
+use foldhash::fast::RandomState;
+use isochrone_command::Refusal;
+use isochrone_command::internal::{MemoryCharge, UNCHARGED_BYTES};
+use isochrone_config::Retention;
+use isochrone_ident::{Key, Slot};
+use isochrone_redis::internal::literal_prefix;
+use isochrone_redis::{Effect, Entry, Keyspace, NotLoaded, ScanPage, ValueType};
 use isochrone_replica::Record;
+use tokio::time::Instant;
 
-use super::listing::{Listing, ListingRequest};
+use super::RedisPath;
+use super::execution::{Executed, Interruption};
+use super::listing::{Listing, ListingOptions, ListingRequest};
 use super::local::LoadedKey;
-use super::{RedisPath, spec_of};
+use super::records;
+use super::router::{KeyPlace, KeyRouter};
+use crate::cluster::format::REDIS_LISTS;
 use crate::cluster::slot_locks::SlotGuard;
-use crate::cluster::view::ClusterView;
-use crate::options::Mutation;
 
-/// The most that one batch holds in memory. The keys that it names can be much larger than that on disk.
-const LOADED_BYTES_MAX: usize = 1 << 30;
+/// What a batch needs for a key besides its name and its record.
+const KEY_OVERHEAD_BYTES: usize = 256;
 
-/// Where a key is read and written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum KeyPlace {
-    /// In this daemon's store.
-    Local,
-    /// At this home.
-    Remote(NodeId),
-    /// No replica is reachable. A read copy may serve reads, and plain writes wait in the operation log.
-    Unreachable,
-    /// At a quorum.
-    Strong,
-}
-
-/// Finds the places of a database's keys.
-#[derive(Clone, Copy)]
-pub(super) struct KeyRouter<'a> {
-    pub(super) path: &'a RedisPath,
-    pub(super) view: &'a ClusterView,
-    pub(super) database: &'a RedisDatabase,
-    /// Whether another daemon has chosen this one as the home. Every key that it replicates is then local.
-    pub(super) is_chosen: bool,
-}
-
-impl<'a> KeyRouter<'a> {
-    pub(super) fn locate(&self, key: &[u8]) -> Result<(&'a NamespaceSpec, Slot, KeyPlace), Refusal> {
-        let spec = spec_of(self.view, self.database.namespace_of(key))?;
-        let slot = ClusterView::slot(&spec.name, key);
-        let place = match spec.mode {
-            Mode::Strong => KeyPlace::Strong,
-            Mode::Eventual if self.is_chosen && self.view.reads_here(spec, slot) => KeyPlace::Local,
-            Mode::Eventual => match self.path.home_of(self.view, spec, slot) {
-                Some(home) if home == self.path.local.id() => KeyPlace::Local,
-                Some(home) => KeyPlace::Remote(home),
-                None => KeyPlace::Unreachable,
-            },
-        };
-        Ok((spec, slot, place))
-    }
-
-    /// Whether a key that is locked at `place` still has its home there. A returning home does not wait long for batches that queue for
-    /// locks at its stand-in, so they check this before they commit (C3).
-    pub(super) fn is_still_at(&self, key: &Key, place: KeyPlace) -> bool {
-        self.path.local.options.has_planted_bug(Mutation::CommitAtStandIn)
-            || self.locate(key.as_bytes()).is_ok_and(|(.., now)| now == place)
-    }
-}
-
-/// What an attempt lacked.
+/// What a command lacked.
 pub(super) enum Missing {
     Key(Key),
     Listing(ListingRequest),
-    /// A forwarded script needs a key for which this daemon was not chosen.
-    OtherHome,
-    /// The key cannot be read.
-    Failed(Refusal),
+    /// Something that cannot be fetched.
+    Interrupted(Interruption),
 }
 
-/// A loaded key, with what it was before the batch ran.
+impl Missing {
+    /// For a caller that fetches nothing.
+    pub(super) fn into_interruption(self) -> Interruption {
+        match self {
+            Self::Key(_) => Interruption::Collision,
+            Self::Listing(request) => Interruption::Listing(request),
+            Self::Interrupted(interruption) => interruption,
+        }
+    }
+}
+
+impl<T: Into<Interruption>> From<T> for Missing {
+    fn from(interruption: T) -> Self {
+        Self::Interrupted(interruption.into())
+    }
+}
+
+/// A key of the batch, with what it was before the batch ran.
 pub(super) struct BatchKey<'a> {
     pub(super) place: KeyPlace,
     pub(super) loaded: LoadedKey<'a>,
+    /// A local key is locked early, and read when a command needs it.
+    is_read: bool,
+    /// Whether a command has needed it. Others are not committed.
+    pub(super) is_used: bool,
     /// Its type, whether or not it had expired.
     pub(super) initial_type: Option<ValueType>,
     /// Whether it existed when the batch began.
     pub(super) existed: bool,
+    /// Filled for the commit.
+    pub(super) effects: Vec<Effect>,
     bytes: usize,
 }
 
-/// The keys that are loaded, and the locks on the local ones. A local key that a script did not declare is loaded on demand.
+/// The keys of a batch, and the locks on the local ones. A local key that a script did not declare is loaded on demand.
 pub(super) struct BatchKeys<'a> {
     pub(super) router: KeyRouter<'a>,
-    pub(super) keys: BTreeMap<Key, BatchKey<'a>>,
+    pub(super) keys: Vec<BatchKey<'a>>,
+    positions: HashMap<Key, usize, RandomState>,
+    /// The same for the first keys, in order. Listings add the others.
+    ordered: BTreeMap<Key, usize>,
+    /// A command uses its key several times, and scripts often go through keys in the order in which they were loaded.
+    last_position: usize,
     pub(super) guards: BTreeMap<Slot, SlotGuard>,
-    pub(super) listings: BTreeMap<ListingRequest, Listing>,
-    pub(super) missing: Option<Missing>,
+    /// The records that another daemon has read under these locks.
+    pub(super) pinned: BTreeMap<Key, Record>,
+    listings: BTreeMap<ListingRequest, Listing>,
+    /// The listing that a suspended script waits for. It is used once.
+    script_listing: Option<(ListingRequest, Listing)>,
+    has_listed: bool,
+    missing: Option<Missing>,
     pub(super) now_ms: i64,
     /// Whether this daemon stands in for a home in another region. It does not know the homes of undeclared keys there.
     pub(super) is_stand_in: bool,
+    pub(super) only_inspects: bool,
+    pub(super) ignores_strings: bool,
+    /// While it is set, no key is added.
+    pub(super) is_closed: bool,
+    pub(super) memory: MemoryCharge,
     loaded_bytes: usize,
+    /// What it may use without a charge. The connection has been charged for the request, and so for what that writes.
+    pub(super) free_bytes: usize,
 }
 
 impl<'a> BatchKeys<'a> {
-    pub(super) const fn new(router: KeyRouter<'a>) -> Self {
+    pub(super) fn new(router: KeyRouter<'a>, request_bytes: usize) -> Self {
         Self {
             router,
-            keys: BTreeMap::new(),
+            keys: Vec::new(),
+            positions: HashMap::default(),
+            ordered: BTreeMap::new(),
+            last_position: 0,
             guards: BTreeMap::new(),
+            pinned: BTreeMap::new(),
             listings: BTreeMap::new(),
+            script_listing: None,
+            has_listed: false,
             missing: None,
             now_ms: 0,
             is_stand_in: false,
+            only_inspects: false,
+            ignores_strings: false,
+            is_closed: false,
+            memory: MemoryCharge::new(&router.path.state.memory),
             loaded_bytes: 0,
+            free_bytes: UNCHARGED_BYTES + request_bytes,
         }
     }
 
-    pub(super) fn insert(&mut self, place: KeyPlace, loaded: LoadedKey<'a>) -> Result<(), Refusal> {
-        let bytes = loaded.record.as_ref().map_or(0, Record::bytes);
-        self.loaded_bytes += bytes;
-        if self.loaded_bytes > LOADED_BYTES_MAX {
-            let what = "bytes in its keys".into();
-            return Err(Refusal::TransactionTooLarge { what, max: LOADED_BYTES_MAX as u64, setting: "fixed".into() });
+    fn position(&self, key: &[u8]) -> Option<usize> {
+        let is_at = |position: &usize| self.keys.get(*position).is_some_and(|held| held.loaded.key.as_bytes() == key);
+        [self.last_position, self.last_position + 1].into_iter().find(is_at).or_else(|| self.positions.get(key).copied())
+    }
+
+    pub(super) fn get(&self, key: &Key) -> Option<&BatchKey<'a>> {
+        Some(&self.keys[self.position(key.as_bytes())?])
+    }
+
+    pub(super) fn add_effect(&mut self, key: &[u8], effect: Effect) {
+        if let Some(position) = self.position(key) {
+            self.last_position = position;
+            let effects = &mut self.keys[position].effects;
+            if effects.is_empty() {
+                effects.reserve_exact(1);
+            }
+            effects.push(effect);
         }
-        let initial_type = loaded.entry.as_ref().map(|entry| entry.value.value_type());
-        let existed = loaded.entry.as_ref().is_some_and(|entry| !entry.has_expired(self.router.path.now_ms()));
-        self.keys.insert(loaded.key.clone(), BatchKey { place, loaded, initial_type, existed, bytes });
-        Ok(())
+    }
+
+    /// Charges the budget for the keys, or for `other_bytes` if that is more. Replies share their bytes with the keys.
+    pub(super) fn charge(&mut self, other_bytes: usize) -> Result<(), Interruption> {
+        let bytes = self.loaded_bytes.max(other_bytes).saturating_sub(self.free_bytes);
+        if self.memory.try_grow(bytes) { Ok(()) } else { Err(Interruption::Memory(bytes)) }
+    }
+
+    /// Adds a local key whose slot is locked, without reading it.
+    pub(super) fn insert_unread(&mut self, loaded: LoadedKey<'a>) -> usize {
+        let position = *self.positions.entry(loaded.key.clone()).or_insert(self.keys.len());
+        let key = BatchKey {
+            place: KeyPlace::Local,
+            loaded,
+            is_read: false,
+            is_used: false,
+            initial_type: None,
+            existed: false,
+            effects: Vec::new(),
+            bytes: 0,
+        };
+        match self.keys.get_mut(position) {
+            Some(held) => self.loaded_bytes -= std::mem::replace(held, key).bytes,
+            None => self.keys.push(key),
+        }
+        position
+    }
+
+    pub(super) fn insert(&mut self, place: KeyPlace, loaded: LoadedKey<'a>) -> Result<(), Interruption> {
+        let position = self.insert_unread(loaded);
+        self.keys[position].place = place;
+        self.mark_read(position)
+    }
+
+    fn mark_read(&mut self, position: usize) -> Result<(), Interruption> {
+        let key = &mut self.keys[position];
+        let LoadedKey { record, entry, .. } = &key.loaded;
+        self.loaded_bytes -= key.bytes;
+        key.bytes = KEY_OVERHEAD_BYTES + key.loaded.key.as_bytes().len() + record.as_ref().map_or(0, Record::bytes);
+        self.loaded_bytes += key.bytes;
+        key.is_read = true;
+        key.initial_type = entry.as_ref().map(|entry| entry.value.value_type());
+        key.existed = entry.as_ref().is_some_and(|entry| entry.expires_at_ms.is_none() || !entry.has_expired(self.router.path.now_ms()));
+        self.charge(0)
     }
 
     /// Unloads the local keys and releases their locks. Their entries must match their records.
     pub(super) fn release_local(&mut self) {
-        self.unload(KeyPlace::Local);
+        self.unload(|key| key.place == KeyPlace::Local);
         self.guards.clear();
+        self.pinned.clear();
     }
 
-    pub(super) fn unload(&mut self, place: KeyPlace) {
-        for (_, key) in self.keys.extract_if(.., |_, key| key.place == place) {
+    pub(super) fn unload(&mut self, is_selected: impl Fn(&BatchKey<'a>) -> bool) {
+        for key in self.keys.extract_if(.., |key| is_selected(key)) {
             self.loaded_bytes -= key.bytes;
             self.router.path.unload(key.loaded);
         }
+        self.ordered.clear();
+        self.positions = self.keys.iter().enumerate().map(|(position, key)| (key.loaded.key.clone(), position)).collect();
     }
 
-    fn load_now(&mut self, key: &[u8]) -> Result<(), Missing> {
-        let key = Key::from_slice(key).map_err(|error| Missing::Failed(Refusal::Internal { detail: error.to_string().into() }))?;
-        let (spec, slot, place) = KeyRouter { is_chosen: false, ..self.router }.locate(key.as_bytes()).map_err(Missing::Failed)?;
+    /// Drops all keys, whose entries need not match their records.
+    pub(super) fn clear(&mut self) {
+        self.keys.clear();
+        self.positions.clear();
+        self.ordered.clear();
+        self.listings.clear();
+        self.loaded_bytes = 0;
+    }
+
+    pub(super) fn take_missing(&mut self) -> Missing {
+        self.missing.take().unwrap_or_else(|| Refusal::Internal { detail: "a command did not say what it lacks".into() }.into())
+    }
+
+    /// Adds a key that a script has found, if it is local and its slot is free.
+    fn lock_now(&mut self, key: &[u8]) -> Result<usize, Missing> {
+        let key = Key::long(key).map_err(|error| Refusal::Internal { detail: error.to_string().into() })?;
+        let (spec, slot, place) = KeyRouter { is_chosen: false, ..self.router }.locate(key.as_bytes())?;
         if self.router.is_chosen && place != KeyPlace::Strong && (self.is_stand_in || place != KeyPlace::Local) {
-            return Err(Missing::OtherHome);
-        } else if place != KeyPlace::Local || !self.router.path.is_serving(self.router.view, spec, slot) {
+            return Err(Interruption::Ended(Executed::Declined).into());
+        } else if self.is_closed || place != KeyPlace::Local || !self.router.path.is_serving(self.router.view, spec, slot) {
             return Err(Missing::Key(key));
         }
         if !self.guards.contains_key(&slot) {
             let Some(guard) = self.router.path.state.locks.try_lock(slot) else { return Err(Missing::Key(key)) };
             self.guards.insert(slot, guard);
         }
-        let mut loaded = LoadedKey::missing(spec, key);
-        self.router.path.load_local(&mut loaded).map_err(Missing::Failed)?;
-        self.insert(place, loaded).map_err(Missing::Failed)
+        Ok(self.insert_unread(LoadedKey::in_slot(spec, slot, key)))
+    }
+
+    fn read_now(&mut self, position: usize, is_for_delete: bool) -> Result<(), Missing> {
+        let path = self.router.path;
+        let BatchKey { loaded, place, .. } = &mut self.keys[position];
+        if *place != KeyPlace::Local {
+            return Err(Missing::Key(loaded.key.clone()));
+        }
+        loaded.is_only_inspected = self.only_inspects || is_for_delete;
+        let mut record = path.read_local(loaded)?;
+        if let Some(pinned) = self.pinned.get(&loaded.key)
+            && record.as_ref().is_none_or(|record| record.version != pinned.version)
+        {
+            // The store merges the result with whatever has arrived since.
+            record = Some(pinned.clone());
+        }
+        if is_for_delete || (self.ignores_strings && record.as_ref().is_some_and(|record| record.as_object().is_none())) {
+            record = record.map(|record| path.without_value(loaded.spec, record));
+        }
+        path.load_local_record(loaded, record);
+        if is_for_delete {
+            records::mark_omitted_value(&mut loaded.entry);
+        }
+        Ok(self.mark_read(position)?)
+    }
+
+    fn load_now(&mut self, key: &[u8], is_for_delete: bool) -> Result<usize, Missing> {
+        let position = match self.position(key) {
+            Some(position) => position,
+            None => self.lock_now(key)?,
+        };
+        let held = &self.keys[position];
+        if !held.is_read || (!is_for_delete && records::lacks_value(held.loaded.entry.as_ref())) {
+            self.read_now(position, is_for_delete)?;
+        }
+        Ok(position)
+    }
+
+    fn use_entry(&mut self, key: &[u8], is_for_delete: bool) -> Result<&mut Option<Entry>, NotLoaded> {
+        match self.load_now(key, is_for_delete) {
+            Ok(position) => {
+                self.last_position = position;
+                let key = &mut self.keys[position];
+                key.is_used = true;
+                Ok(&mut key.loaded.entry)
+            }
+            Err(missing) => {
+                self.missing = Some(missing);
+                Err(NotLoaded)
+            }
+        }
+    }
+
+    /// Fetches a listing that lasts for the attempt.
+    pub(super) async fn list(&mut self, path: &Arc<RedisPath>, request: ListingRequest, deadline: Instant) -> Result<(), Interruption> {
+        let router = self.router;
+        let options = ListingOptions { catch_up_until: Some(deadline), deadline };
+        let listing = path.list(router, &request, options, |bytes| self.charge(self.loaded_bytes + bytes)).await?;
+        self.loaded_bytes += listing.bytes;
+        self.listings.insert(request, listing);
+        Ok(())
+    }
+
+    /// Fetches a listing while the script keeps its locks. Only the first waits for earlier writes, and briefly, because those locks can
+    /// hold up their replication.
+    pub(super) async fn list_for_script(
+        &mut self,
+        path: &Arc<RedisPath>,
+        request: ListingRequest,
+        deadline: Instant,
+    ) -> Result<(), Interruption> {
+        let router = self.router;
+        let is_first = !std::mem::replace(&mut self.has_listed, true);
+        let options = ListingOptions { catch_up_until: is_first.then(|| Instant::now() + path.local.options.read_deadline), deadline };
+        let listing = path.list(router, &request, options, |bytes| self.charge(self.loaded_bytes + bytes)).await?;
+        self.script_listing = Some((request, listing));
+        Ok(())
     }
 
     fn listing(&mut self, request: ListingRequest) -> Result<Listing, NotLoaded> {
-        self.listings.get(&request).cloned().ok_or_else(|| {
+        let once = self.script_listing.take_if(|(wanted, _)| *wanted == request).map(|(_, listing)| listing);
+        once.or_else(|| self.listings.get(&request).cloned()).ok_or_else(|| {
             self.missing = Some(Missing::Listing(request));
             NotLoaded
         })
     }
 
     /// A page with the changes that the batch has made so far.
-    fn page(&mut self, prefix: &[u8], cursor: u64, count: usize, with_types: bool) -> Result<ScanPage, NotLoaded> {
-        let mut listing = self.listing(ListingRequest::Page { prefix: Bytes::copy_from_slice(prefix), cursor, count, with_types })?;
-        for (key, BatchKey { loaded, .. }) in &self.keys {
-            let is_covered = Some(key) > listing.after.as_ref() && listing.through.as_ref().is_none_or(|through| key <= through);
-            if is_covered && key.as_bytes().starts_with(prefix) {
-                match loaded.entry.as_ref().filter(|entry| !entry.has_expired(self.now_ms)) {
+    fn page(&mut self, prefix: &[u8], pattern: Option<&[u8]>, cursor: u64, count: usize, with_types: bool) -> Result<ScanPage, NotLoaded> {
+        let pattern = pattern.map(Bytes::copy_from_slice);
+        let mut listing =
+            self.listing(ListingRequest::Page { prefix: Bytes::copy_from_slice(prefix), pattern, cursor, count, with_types })?;
+        for (position, held) in self.keys.iter().enumerate().skip(self.ordered.len()) {
+            self.ordered.insert(held.loaded.key.clone(), position);
+        }
+        let start = listing.after.as_ref().map_or(Bound::Included(prefix), |after| Bound::Excluded(after.as_bytes()));
+        for (key, position) in self.ordered.range::<[u8], _>((start, Bound::Unbounded)) {
+            let held = &self.keys[*position];
+            if listing.through.as_ref().is_some_and(|through| key > through) {
+                break;
+            } else if held.is_used && key.as_bytes().starts_with(prefix) {
+                match held.loaded.entry.as_ref().filter(|entry| !entry.has_expired(self.now_ms)) {
                     Some(entry) => listing.keys.insert(key.clone(), entry.value.value_type()),
                     None => listing.keys.remove(key),
                 };
@@ -182,16 +344,40 @@ impl<'a> BatchKeys<'a> {
 
 impl Keyspace for BatchKeys<'_> {
     fn entry(&mut self, key: &[u8]) -> Result<&mut Option<Entry>, NotLoaded> {
-        if !self.keys.contains_key(key)
-            && let Err(missing) = self.load_now(key)
-        {
-            self.missing = Some(missing);
+        self.use_entry(key, false)
+    }
+
+    fn entry_to_delete(&mut self, key: &[u8]) -> Result<&mut Option<Entry>, NotLoaded> {
+        self.use_entry(key, true)
+    }
+
+    fn list_refusal(&self, key: &[u8]) -> Option<&'static str> {
+        if !self.router.view.is_strong(self.router.database.namespace_of(key)) {
+            Some(
+                "lists and blocking pops need a strong key. Select a strong database, or add a pattern for the key to `strong_keys` of its \
+                 [[redis_database]] in the cluster file",
+            )
+        } else if !self.router.path.local.has_format(REDIS_LISTS) {
+            Some("lists need cluster format 7. Upgrade all daemons, and run `isochrone upgrade finish`")
+        } else {
+            None
         }
-        self.keys.get_mut(key).map(|key| &mut key.loaded.entry).ok_or(NotLoaded)
+    }
+
+    fn stored_bytes(&self, key: &[u8]) -> usize {
+        self.position(key).and_then(|position| self.keys[position].loaded.record.as_ref()).map_or(0, Record::bytes)
+    }
+
+    fn report_unsupported(&self, command: &'static str, error: &str) {
+        self.router.path.state.refused.unsupported(command, error);
+    }
+
+    fn report_unknown(&self, name: &[u8]) {
+        self.router.path.state.refused.unknown(name);
     }
 
     fn may_have_lost(&self, key: &[u8]) -> bool {
-        self.keys.get(key).is_some_and(|key| match key.place {
+        self.position(key).map(|position| &self.keys[position]).is_some_and(|key| match key.place {
             // Its home decides.
             KeyPlace::Remote(_) => key.loaded.spec.keeping == Retention::Evictable && self.router.path.local.has_cache_rules(),
             _ => key.loaded.may_have_lost(),
@@ -199,27 +385,27 @@ impl Keyspace for BatchKeys<'_> {
     }
 
     fn scan(&mut self, prefix: &[u8], cursor: u64, count: usize, _: i64) -> Result<ScanPage, NotLoaded> {
-        self.page(prefix, cursor, count, true)
+        self.page(prefix, None, cursor, count, true)
     }
 
-    fn scan_names(&mut self, prefix: &[u8], cursor: u64, count: usize, _: i64) -> Result<ScanPage, NotLoaded> {
-        self.page(prefix, cursor, count, false)
+    fn scan_matching(&mut self, pattern: &[u8], cursor: u64, count: usize, _: i64) -> Result<ScanPage, NotLoaded> {
+        self.page(literal_prefix(pattern), Some(pattern), cursor, count, false)
     }
 
     fn key_count(&mut self, now_ms: i64) -> Result<u64, NotLoaded> {
         let listed = self.listing(ListingRequest::Count)?.count;
-        let exists = |key: &BatchKey<'_>| key.loaded.entry.as_ref().is_some_and(|entry| !entry.has_expired(now_ms));
-        Ok(listed.saturating_add_signed(self.keys.values().map(|key| i64::from(exists(key)) - i64::from(key.existed)).sum()))
+        let change = |key: &BatchKey<'_>| i64::from(key.loaded.exists(now_ms)) - i64::from(key.existed);
+        Ok(listed.saturating_add_signed(self.keys.iter().filter(|key| key.is_used).map(change).sum()))
     }
 
     /// Selects among the first keys only, because a listing cannot start at a random position.
     fn random_key(&mut self, random: u64, _: i64) -> Result<Option<Bytes>, NotLoaded> {
         const CANDIDATES: usize = 1000;
-        let keys = self.page(b"", 0, CANDIDATES, false)?.keys;
+        let keys = self.page(b"", None, 0, CANDIDATES, false)?.keys;
         Ok(random.checked_rem(keys.len() as u64).map(|index| keys[index as usize].0.clone()))
     }
 
     fn subscriber_count(&self, channel: &[u8]) -> usize {
-        self.router.path.state.channels.receiver_count(&self.router.database.namespace, channel)
+        self.router.path.receiver_count(&self.router.database.namespace, channel)
     }
 }

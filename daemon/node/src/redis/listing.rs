@@ -12,19 +12,27 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use isochrone_command::{Level, ListCommand, ListPage, Refusal, SessionToken};
+use isochrone_command::{Level, ListCommand, ListPage, Listed, Refusal, SessionToken};
 use isochrone_config::Mode;
 use isochrone_ident::{Key, Kind, Namespace, NodeId, lock};
-use isochrone_redis::ValueType;
+use isochrone_redis::{ValueType, glob_matches};
 use isochrone_replica::Session;
-use tokio::time::Instant;
+use tokio::sync::SemaphorePermit;
+use tokio::time::{Instant, timeout_at};
 
-use super::keyspace::KeyRouter;
+use super::execution::Interruption;
 use super::messages::RedisRequest;
+use super::router::KeyRouter;
 use super::{BATCH_TIMEOUT, RedisPath, spec_of};
 use crate::cluster::view::ClusterView;
+use crate::eventual::count::CountedKeys;
 
+/// How many listings of more than [`READ_AHEAD_KEYS`] run at a time.
+pub(super) const LARGE_LISTINGS_MAX: usize = 4;
+/// What a listed key takes besides its name, until its reply is encoded.
+const KEY_OVERHEAD_BYTES: usize = 160;
 const CURSORS_MAX: usize = 65_536;
+const CURSOR_BYTES_MAX: usize = 64 << 20;
 /// A cursor has this many random bits, and 12 bits of its daemon's id above them. A Lua or JavaScript number holds all of them.
 const RANDOM_BITS: u32 = 40;
 const PAGE_KEYS_MAX: usize = 4096;
@@ -37,8 +45,23 @@ const READ_AHEAD_AGE_MAX: Duration = Duration::from_secs(1);
 /// What a batch wants to have listed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ListingRequest {
-    Page { prefix: Bytes, cursor: u64, count: usize, with_types: bool },
+    /// `count` includes the keys that do not match `pattern`.
+    Page {
+        prefix: Bytes,
+        pattern: Option<Bytes>,
+        cursor: u64,
+        count: usize,
+        with_types: bool,
+    },
     Count,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct ListingOptions {
+    /// Until when replicas may wait for the earlier writes of this daemon's clients.
+    pub(super) catch_up_until: Option<Instant>,
+    /// Until when it waits for its turn.
+    pub(super) deadline: Instant,
 }
 
 /// The keys after `after`, up to and including `through`.
@@ -51,6 +74,8 @@ pub(super) struct Listing {
     /// `None` at the end of the keys.
     pub(super) through: Option<Key>,
     pub(super) cursor: u64,
+    /// Its memory.
+    pub(super) bytes: usize,
 }
 
 /// Consecutive keys of a database.
@@ -70,6 +95,7 @@ type NextPage = (u64, u32, Bytes);
 pub(super) struct ScanCursors {
     positions: BTreeMap<u64, Key>,
     oldest_first: VecDeque<u64>,
+    bytes: usize,
     /// Oldest first.
     read_aheads: VecDeque<(NextPage, KeyRun)>,
 }
@@ -93,10 +119,11 @@ impl ScanCursors {
     }
 
     fn insert(&mut self, cursor: u64, position: Key) {
+        self.bytes += position.as_bytes().len();
         self.positions.insert(cursor, position);
         self.oldest_first.push_back(cursor);
-        if let Some(oldest) = self.oldest_first.pop_front_if(|_| self.positions.len() > CURSORS_MAX) {
-            self.positions.remove(&oldest);
+        while let Some(oldest) = self.oldest_first.pop_front_if(|_| self.positions.len() > CURSORS_MAX || self.bytes > CURSOR_BYTES_MAX) {
+            self.bytes -= self.positions.remove(&oldest).map_or(0, |position| position.as_bytes().len());
         }
     }
 }
@@ -106,30 +133,48 @@ const fn tag_of(node: NodeId) -> u64 {
 }
 
 impl RedisPath {
-    pub(super) async fn list(self: &Arc<Self>, router: KeyRouter<'_>, request: &ListingRequest) -> Result<Listing, Refusal> {
-        let ListingRequest::Page { prefix, cursor, count, with_types } = request.clone() else {
-            return Ok(Listing { count: self.count_keys(router).await?, ..Listing::default() });
+    /// `charge` is called with the listing's size as that grows.
+    pub(super) async fn list(
+        self: &Arc<Self>,
+        router: KeyRouter<'_>,
+        request: &ListingRequest,
+        options: ListingOptions,
+        mut charge: impl FnMut(usize) -> Result<(), Interruption>,
+    ) -> Result<Listing, Interruption> {
+        let ListingRequest::Page { prefix, pattern, cursor, count, with_types } = request.clone() else {
+            return Ok(Listing { count: self.count_keys(router, CountedKeys::All, options).await?, ..Listing::default() });
         };
+        let _turn = if count > READ_AHEAD_KEYS { Some(self.listing_turn(options.deadline).await?) } else { None };
         let after = if cursor == 0 { None } else { Some(self.cursor_position(router.view, cursor).await?) };
-        let read_ahead = lock(&self.state.cursors).take_read_ahead(&(cursor, router.database.number, prefix.clone()));
-        let mut run = match read_ahead.filter(|run| run.keys.len() >= count || run.through.is_none()) {
-            Some(run) => run,
+        let mut listing = Listing { after: after.clone(), through: after, ..Listing::default() };
+        let mut read_ahead = lock(&self.state.cursors).take_read_ahead(&(cursor, router.database.number, prefix.clone()));
+        let mut left = count.max(1);
+        let run = loop {
             // Many clients request only one page.
-            None if cursor == 0 => self.list_run(router, &prefix, None, count).await?,
-            None => self.list_run(router, &prefix, after.clone(), count.max(READ_AHEAD_KEYS)).await?,
-        };
-        let page = run.keys.drain(..count.max(1).min(run.keys.len()));
-        let keys: BTreeMap<Key, ValueType> = page.map(|key| (key, ValueType::String)).collect();
-        let through = if run.keys.is_empty() { run.through.clone() } else { keys.keys().next_back().cloned() };
-        let mut listing = Listing { count: keys.len() as u64, keys, after, through, cursor: 0 };
-        if with_types {
-            let type_of = |key: Key| async move {
-                let loaded = router.read(self, &key, Instant::now() + BATCH_TIMEOUT).await?;
-                Ok::<_, Refusal>(loaded.entry.map(|entry| (key, entry.value.value_type())))
+            let limit = if cursor == 0 { left } else { left.max(READ_AHEAD_KEYS) };
+            let mut run = match read_ahead.take() {
+                Some(run) => run,
+                None => self.list_run(router, &prefix, listing.through.take(), limit, options).await?,
             };
-            let reads: Vec<_> = std::mem::take(&mut listing.keys).into_keys().map(type_of).collect();
-            let typed: Vec<_> = stream::iter(reads).buffer_unordered(CONCURRENT_READS).try_collect().await?;
-            listing.keys = typed.into_iter().flatten().collect();
+            for key in run.keys.drain(..left.min(run.keys.len())) {
+                left -= 1;
+                if pattern.as_ref().is_none_or(|pattern| glob_matches(pattern, key.as_bytes())) {
+                    listing.bytes += KEY_OVERHEAD_BYTES + 2 * key.as_bytes().len();
+                    listing.keys.insert(key.clone(), ValueType::String);
+                }
+                listing.through = Some(key);
+            }
+            charge(listing.bytes)?;
+            if run.keys.is_empty() {
+                listing.through = run.through.clone();
+            }
+            if left == 0 || listing.through.is_none() {
+                break run;
+            }
+            tokio::task::yield_now().await;
+        };
+        if with_types {
+            listing.keys = self.read_types(router, listing.keys).await?;
         }
         if let Some(through) = listing.through.clone() {
             let random = xxhash_rust::xxh3::xxh3_64(&self.state.seed().to_le_bytes()) >> (64 - RANDOM_BITS);
@@ -143,47 +188,68 @@ impl RedisPath {
         Ok(listing)
     }
 
-    /// Lists at least `count` keys, or all that remain.
-    async fn list_run(
-        self: &Arc<Self>,
-        router: KeyRouter<'_>,
-        prefix: &Bytes,
-        after: Option<Key>,
-        count: usize,
-    ) -> Result<KeyRun, Refusal> {
-        let mut run = KeyRun { keys: VecDeque::new(), through: after, listed_at: Instant::now() };
-        loop {
-            let limit = (count - run.keys.len()).min(PAGE_KEYS_MAX);
-            let (keys, through) = self.list_database(router, prefix, run.through.take(), limit).await?;
-            run.keys.extend(keys);
-            run.through = through;
-            if run.keys.len() >= count || run.through.is_none() {
-                return Ok(run);
-            }
-            tokio::task::yield_now().await;
+    async fn listing_turn(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, Refusal> {
+        match timeout_at(deadline, self.state.listing_turns.acquire()).await {
+            Ok(Ok(turn)) => Ok(turn),
+            _ => Err(Refusal::Overloaded { queue: "other clients are listing many keys".into(), retry_after: Duration::from_secs(1) }),
         }
     }
 
+    async fn read_types(
+        self: &Arc<Self>,
+        router: KeyRouter<'_>,
+        keys: BTreeMap<Key, ValueType>,
+    ) -> Result<BTreeMap<Key, ValueType>, Refusal> {
+        let type_of = |key: Key| async move {
+            let loaded = router.read(self, &key, Instant::now() + BATCH_TIMEOUT).await?;
+            Ok::<_, Refusal>(loaded.entry.map(|entry| (key, entry.value.value_type())))
+        };
+        let reads = stream::iter(keys.into_keys()).map(type_of).buffer_unordered(CONCURRENT_READS);
+        let typed: Vec<_> = reads.try_collect().await?;
+        Ok(typed.into_iter().flatten().collect())
+    }
+
     /// A cache is counted by its replicas. Any other database is listed.
-    async fn count_keys(self: &Arc<Self>, router: KeyRouter<'_>) -> Result<u64, Refusal> {
+    pub(super) async fn count_keys(
+        self: &Arc<Self>,
+        router: KeyRouter<'_>,
+        counted: CountedKeys,
+        options: ListingOptions,
+    ) -> Result<u64, Refusal> {
         let ns = &router.database.namespace;
+        let session = if options.catch_up_until.is_some() { self.own_writes() } else { Session::default() };
         if router.database.strong_keys.is_none()
             && router.view.is_evictable(ns)
-            && let Some(count) = Box::pin(self.reads.count(router.view, ns, self.own_writes(), self.local.options.read_deadline)).await
+            && let Some(count) = Box::pin(self.reads.count(router.view, ns, counted, session, self.local.options.read_deadline)).await
         {
             return Ok(count);
         }
+        let _turn = self.listing_turn(options.deadline).await?;
         let mut count = 0;
         let mut after = None;
         loop {
-            let run = self.list_run(router, &Bytes::new(), after, PAGE_KEYS_MAX).await?;
-            count += run.keys.len() as u64;
-            after = run.through;
+            let (keys, through) = self.list_database(router, &Bytes::new(), after, PAGE_KEYS_MAX, options).await?;
+            count += keys.iter().filter(|listed| counted == CountedKeys::All || listed.expires_at.is_some()).count() as u64;
+            after = through;
             if after.is_none() {
                 return Ok(count);
             }
             tokio::task::yield_now().await;
         }
+    }
+
+    /// Lists one page, which may have fewer keys than `limit`.
+    async fn list_run(
+        self: &Arc<Self>,
+        router: KeyRouter<'_>,
+        prefix: &Bytes,
+        after: Option<Key>,
+        limit: usize,
+        options: ListingOptions,
+    ) -> Result<KeyRun, Refusal> {
+        let listed_at = Instant::now();
+        let (keys, through) = self.list_database(router, prefix, after, limit.min(PAGE_KEYS_MAX), options).await?;
+        Ok(KeyRun { keys: keys.into_iter().map(|listed| listed.key).collect(), through, listed_at })
     }
 
     /// The writes of this daemon's clients. The replica that lists a slot need not be its home, so it first waits for them.
@@ -211,17 +277,20 @@ impl RedisPath {
         prefix: &Bytes,
         after: Option<Key>,
         limit: usize,
-    ) -> Result<(Vec<Key>, Option<Key>), Refusal> {
-        let (mut keys, mut ends, now) = (Vec::new(), Vec::new(), self.local.now());
+        options: ListingOptions,
+    ) -> Result<(Vec<Listed>, Option<Key>), Refusal> {
+        let mut keys = Vec::new();
+        let mut ends = Vec::new();
+        let now = self.local.now();
         for ns in router.database.namespaces() {
-            let page = self.list_namespace(router.view, ns, prefix, after.clone(), limit).await?;
+            let page = self.list_namespace(router.view, ns, prefix, after.clone(), limit, options.catch_up_until).await?;
             let live = page.entries.into_iter().filter(|listed| listed.expires_at.is_none_or(|at| at.millis() >= now.millis()));
-            keys.extend(live.map(|listed| listed.key).filter(|key| router.database.namespace_of(key.as_bytes()) == ns));
+            keys.extend(live.filter(|listed| router.database.namespace_of(listed.key.as_bytes()) == ns));
             ends.extend(page.next);
         }
         let through = ends.into_iter().min();
-        keys.retain(|key| through.as_ref().is_none_or(|through| key <= through));
-        keys.sort_unstable();
+        keys.retain(|listed| through.as_ref().is_none_or(|through| listed.key <= *through));
+        keys.sort_unstable_by(|a, b| a.key.cmp(&b.key));
         Ok((keys, through))
     }
 
@@ -232,25 +301,29 @@ impl RedisPath {
         prefix: &Bytes,
         after: Option<Key>,
         limit: usize,
+        catch_up_until: Option<Instant>,
     ) -> Result<ListPage, Refusal> {
-        let (spec, deadline) = (spec_of(view, ns)?, Instant::now() + BATCH_TIMEOUT);
-        let command = |level, session| ListCommand {
+        let spec = spec_of(view, ns)?;
+        let command = ListCommand {
             ns: ns.clone(),
             kind: Kind::Value,
             prefix: prefix.clone(),
-            after: after.clone(),
+            after,
             limit,
-            level,
-            session,
-            deadline,
+            level: Level::Local,
+            session: None,
+            deadline: Instant::now() + BATCH_TIMEOUT,
         };
         if spec.mode == Mode::Strong {
-            return Box::pin(self.strong_path.list_strong(command(Level::Strong, None))).await;
+            return Box::pin(self.strong_path.list_strong(ListCommand { level: Level::Strong, ..command })).await;
         }
-        let token = SessionToken::new(self.reads.sessions.token(self.own_writes())).ok();
-        match Box::pin(self.reads.list(view, spec, command(Level::Local, token))).await {
-            Err(_) => Box::pin(self.reads.list(view, spec, command(Level::Local, None))).await,
-            page => page,
+        if let Some(until) = catch_up_until {
+            let session = SessionToken::new(self.reads.sessions.token(self.own_writes())).ok();
+            let deadline = until.max(Instant::now() + self.local.options.read_deadline);
+            if let Ok(page) = Box::pin(self.reads.list(view, spec, ListCommand { session, deadline, ..command.clone() })).await {
+                return Ok(page);
+            }
         }
+        Box::pin(self.reads.list(view, spec, command)).await
     }
 }

@@ -6,15 +6,18 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use isochrone_command::Refusal;
-use isochrone_ident::{Key, Kind, NodeId, Slot};
+use isochrone_ident::{Key, Kind, NodeId, SLOTS, Slot};
+use isochrone_redis::internal::BatchProgress;
 use isochrone_replica::Session;
 use tokio::time::{Instant, sleep};
 
-use super::execution::{Executed, Execution};
-use super::home_locks::{HomeLocks, LockOptions, LockedKeys};
-use super::keyspace::{KeyPlace, KeyRouter};
+use super::execution::{Executed, Execution, Interruption, StrongRead};
+use super::home_locks::{HomeLocks, LockOptions, LockedKeys, OUT_OF_ORDER_WAIT, WantedRecords};
 use super::local::LoadedKey;
-use super::{RedisPath, strong};
+use super::router::{KeyPlace, KeyRouter};
+use super::{RedisPath, records, strong};
+use crate::cluster::format::REDIS_LISTS;
+use crate::cluster::view::ClusterView;
 use crate::eventual::find::KeyLookup;
 use crate::options::Mutation;
 
@@ -69,55 +72,127 @@ impl<'a> KeyRouter<'a> {
     }
 }
 
+/// Keys to load, by the way to load them.
+#[derive(Default)]
+struct LoadPlan<'a> {
+    by_home: BTreeMap<NodeId, Vec<LoadedKey<'a>>>,
+    unlocked: Vec<(KeyPlace, LoadedKey<'a>)>,
+    /// Keys that only stand for the lock of their slot.
+    placeholders: BTreeSet<Key>,
+    wanted: WantedRecords,
+}
+
 impl<'a> Execution<'a> {
-    /// Loads the keys that are named and not loaded yet. Returns how the execution ends, if it cannot continue.
-    pub(super) async fn load(&mut self) -> Result<Option<Executed>, Refusal> {
-        'again: loop {
-            let mut by_home: BTreeMap<NodeId, Vec<LoadedKey<'a>>> = BTreeMap::new();
-            let mut unlocked = Vec::new();
-            for key in self.shape.keys.iter().filter(|key| !self.keys.keys.contains_key(*key)) {
-                let (spec, slot, place) = self.keys.router.locate(key.as_bytes())?;
-                if place != KeyPlace::Strong && self.path.is_home_moving(self.keys.router.view, spec, slot) {
-                    return Ok(Some(Executed::Moved));
-                }
-                let loaded = LoadedKey::missing(spec, key.clone());
-                match place {
-                    KeyPlace::Local => by_home.entry(self.path.local.id()).or_default().push(loaded),
-                    KeyPlace::Remote(_) | KeyPlace::Unreachable if self.role.is_forwarded() => return Ok(Some(Executed::Declined)),
-                    KeyPlace::Remote(home) if self.locks_at(home) => by_home.entry(home).or_default().push(loaded),
-                    place => unlocked.push((place, loaded)),
-                }
-            }
-            // A script has named another key. Waiting for it could deadlock, or hold the locks for a round trip between regions.
-            let holds_locks = !self.keys.guards.is_empty() || !self.home_locks.homes.is_empty();
-            if !unlocked.is_empty() {
-                if holds_locks {
-                    self.release_locks();
-                    continue;
-                }
-                Box::pin(self.load_from_peers(unlocked, false)).await?;
-            }
-            for (home, keys) in by_home {
-                let is_loaded = if home == self.path.local.id() {
-                    self.load_local(keys, !holds_locks).await?
-                } else {
-                    Box::pin(self.load_from_home(home, keys, !holds_locks)).await?
-                };
-                if !is_loaded {
-                    self.release_locks();
-                    if holds_locks {
-                        continue 'again;
-                    }
-                    return Ok(Some(Executed::Moved));
-                }
-            }
-            if !self.home_locks.homes.is_empty() && !self.keys.keys.iter().all(|(key, held)| self.keys.router.is_still_at(key, held.place))
-            {
-                self.release_locks();
-                return Ok(Some(Executed::Moved));
-            }
-            return Ok(None);
+    /// Loads the keys that are known before the commands run. Locks are taken in order, so it can wait for them.
+    pub(super) async fn load_named_keys(&mut self) -> Result<(), Interruption> {
+        let mut plan = LoadPlan::default();
+        if self.shape.overwrites {
+            plan.wanted = WantedRecords::None;
+        } else if self.shape.needs_no_state {
+            plan.wanted = WantedRecords::ForDelete;
         }
+        for key in self.shape.keys.iter().filter(|key| self.keys.get(key).is_none()) {
+            self.add_to_plan(&mut plan, key.clone())?;
+        }
+        if self.locks_all_slots {
+            self.add_all_slots(&mut plan)?;
+        }
+        self.load(plan).await?;
+        self.check_homes()
+    }
+
+    /// Loads a key that a script has found, and those at other homes that it will probably use next.
+    pub(super) async fn load_found_keys(&mut self, key: Key, progress: &mut BatchProgress) -> Result<(), Interruption> {
+        let (likely, deletes) = progress.wanted_keys(key.as_bytes());
+        let mut plan = LoadPlan { wanted: if deletes { WantedRecords::ForDelete } else { WantedRecords::Whole }, ..LoadPlan::default() };
+        self.add_to_plan(&mut plan, key.clone())?;
+        let mut planned = BTreeSet::from([key.clone()]);
+        if plan.unlocked.is_empty() && !self.role.is_forwarded() {
+            for key in likely.iter().filter_map(|key| Key::long(key).ok()) {
+                let place = self.keys.router.locate(key.as_bytes())?.2;
+                let is_lockable = matches!(place, KeyPlace::Remote(home) if self.locks_at(home));
+                if is_lockable && self.keys.get(&key).is_none() && planned.insert(key.clone()) {
+                    self.add_to_plan(&mut plan, key)?;
+                }
+            }
+        }
+        let loaded = self.load(plan).await;
+        if loaded.is_err() {
+            // The next attempt locks them in order.
+            self.shape.keys.insert(key);
+            self.shape.keys.extend(self.keys.keys.iter().filter(|held| held.is_used).map(|held| held.loaded.key.clone()));
+        }
+        loaded
+    }
+
+    fn add_to_plan(&self, plan: &mut LoadPlan<'a>, key: Key) -> Result<(), Interruption> {
+        let (spec, slot, place) = self.keys.router.locate(key.as_bytes())?;
+        if place != KeyPlace::Strong && self.path.is_home_moving(self.keys.router.view, spec, slot) {
+            return Err(Interruption::Ended(Executed::Moved));
+        }
+        let loaded = LoadedKey::in_slot(spec, slot, key);
+        match place {
+            KeyPlace::Local => plan.by_home.entry(self.path.local.id()).or_default().push(loaded),
+            KeyPlace::Remote(_) | KeyPlace::Unreachable if self.role.is_forwarded() => return Err(Interruption::Ended(Executed::Declined)),
+            KeyPlace::Remote(home) if self.locks_at(home) => plan.by_home.entry(home).or_default().push(loaded),
+            place => plan.unlocked.push((place, loaded)),
+        }
+        Ok(())
+    }
+
+    /// Homes lock slots by the names of keys, so it makes up a name for each.
+    fn add_all_slots(&self, plan: &mut LoadPlan<'a>) -> Result<(), Interruption> {
+        let database = self.keys.router.database;
+        let mut slots = BTreeSet::new();
+        for key in (0..32 * u32::from(SLOTS)).filter_map(|number| Key::from_slice(&number.to_be_bytes()).ok()) {
+            let is_eventual = *database.namespace_of(key.as_bytes()) == database.namespace;
+            if !is_eventual || !slots.insert(ClusterView::slot(&database.namespace, key.as_bytes())) || self.shape.keys.contains(&key) {
+                continue;
+            }
+            let place = self.keys.router.locate(key.as_bytes())?.2;
+            if place == KeyPlace::Local || matches!(place, KeyPlace::Remote(home) if self.locks_at(home)) {
+                self.add_to_plan(plan, key.clone())?;
+                plan.placeholders.insert(key);
+            }
+        }
+        Ok(())
+    }
+
+    async fn load(&mut self, mut plan: LoadPlan<'a>) -> Result<(), Interruption> {
+        let may_wait = self.keys.guards.is_empty() && self.home_locks.homes.is_empty();
+        if !plan.unlocked.is_empty() {
+            Box::pin(self.lock_strong_keys(&plan.unlocked, may_wait)).await?;
+            if self.strong_read == StrongRead::MayGuess
+                && self.keys.keys.is_empty()
+                && let Some((place, loaded)) =
+                    plan.unlocked.pop_if(|(place, loaded)| *place == KeyPlace::Strong && self.path.guess_strong(loaded))
+            {
+                self.strong_read = StrongRead::Guessed;
+                self.keys.insert(place, loaded)?;
+            }
+            Box::pin(self.load_from_peers(plan.unlocked, false)).await?;
+        }
+        for (home, keys) in plan.by_home {
+            let is_loaded = if home == self.path.local.id() {
+                self.lock_local(keys, &plan.placeholders, may_wait).await?
+            } else {
+                let options = LockOptions { may_wait, wanted: plan.wanted, deadline: self.deadline };
+                Box::pin(self.load_from_home(home, keys, &plan.placeholders, options)).await?
+            };
+            if !is_loaded {
+                return Err(if may_wait { Interruption::Ended(Executed::Moved) } else { Interruption::Collision });
+            }
+        }
+        Ok(())
+    }
+
+    /// A returning home does not wait long for batches that queue for locks at its stand-in (C3).
+    pub(super) fn check_homes(&self) -> Result<(), Interruption> {
+        let has_moved = || !self.keys.keys.iter().all(|held| self.keys.router.is_still_at(&held.loaded.key, held.place));
+        if !self.home_locks.homes.is_empty() && has_moved() {
+            return Err(Interruption::Ended(Executed::Moved));
+        }
+        Ok(())
     }
 
     /// A batch that only reads takes no locks in other regions, where they would be held for a long round trip.
@@ -129,83 +204,105 @@ impl<'a> Execution<'a> {
     /// Releases the locks on eventual keys, and unloads those keys. Their entries must match their records.
     pub(super) fn release_locks(&mut self) {
         self.keys.release_local();
-        for home in &std::mem::replace(&mut self.home_locks, HomeLocks::new(self.path)).homes {
-            self.keys.unload(KeyPlace::Remote(*home));
-        }
+        let locks = std::mem::replace(&mut self.home_locks, HomeLocks::new(self.path));
+        self.keys.unload(|key| matches!(key.place, KeyPlace::Remote(home) if locks.homes.contains(&home)));
     }
 
-    /// Loads the keys under the locks that this daemon has granted earlier.
-    pub(super) fn adopt(&mut self, mut locked: LockedKeys) -> Result<(), Refusal> {
+    /// Takes over the locks that this daemon has granted earlier.
+    pub(super) fn adopt(&mut self, locked: LockedKeys) -> Result<(), Refusal> {
         self.keys.guards = locked.guards;
+        self.keys.pinned = locked.records;
+        // Waiting for memory would release the locks, and other homes may have committed already.
+        self.keys.free_bytes += self.path.state.memory.bytes_max();
         for key in &self.shape.keys {
             let (spec, slot, place) = self.keys.router.locate(key.as_bytes())?;
-            if place != KeyPlace::Local || !self.keys.guards.contains_key(&slot) {
-                continue;
+            if place == KeyPlace::Local && self.keys.guards.contains_key(&slot) {
+                self.keys.insert_unread(LoadedKey::in_slot(spec, slot, key.clone()));
             }
-            let mut loaded = LoadedKey::missing(spec, key.clone());
-            self.path.load_local(&mut loaded)?;
-            if let Some(pinned) = locked.records.remove(key)
-                && loaded.stored != Some(pinned.version)
-            {
-                // The store merges the result with whatever has arrived since.
-                self.path.load_record(&mut loaded, Some(pinned));
-            }
-            self.keys.insert(place, loaded)?;
         }
         Ok(())
     }
 
     /// Returns `false` if a lock is held, or a hand-over is in progress.
-    async fn load_local(&mut self, keys: Vec<LoadedKey<'a>>, may_wait: bool) -> Result<bool, Refusal> {
-        let locks = &self.path.state.locks;
+    async fn lock_local(&mut self, keys: Vec<LoadedKey<'a>>, placeholders: &BTreeSet<Key>, may_wait: bool) -> Result<bool, Interruption> {
         let slots: BTreeSet<Slot> = keys.iter().map(|loaded| loaded.slot).filter(|slot| !self.keys.guards.contains_key(slot)).collect();
+        let wait_until = if may_wait { self.deadline } else { Instant::now() + OUT_OF_ORDER_WAIT };
         for slot in slots {
-            let guard = if may_wait { Some(locks.lock(slot, self.deadline).await?) } else { locks.try_lock(slot) };
-            let Some(guard) = guard else { return Ok(false) };
-            self.keys.guards.insert(slot, guard);
+            match self.path.state.locks.lock(slot, wait_until).await {
+                Ok(guard) => self.keys.guards.insert(slot, guard),
+                Err(refusal) if may_wait => return Err(refusal.into()),
+                Err(_) => return Ok(false),
+            };
         }
         if !self.path.local.home.is_serving() {
             return Ok(false);
         }
-        for mut loaded in keys {
-            if !self.shape.overwrites {
-                loaded.is_only_inspected = self.shape.only_inspects;
-                self.path.load_local(&mut loaded)?;
+        for loaded in keys.into_iter().filter(|loaded| !placeholders.contains(&loaded.key)) {
+            if self.shape.overwrites {
+                self.keys.insert(KeyPlace::Local, loaded)?;
+            } else {
+                self.keys.insert_unread(loaded);
             }
-            self.keys.insert(KeyPlace::Local, loaded)?;
         }
         Ok(true)
     }
 
-    /// The same, at another home.
-    async fn load_from_home(&mut self, home: NodeId, keys: Vec<LoadedKey<'a>>, may_wait: bool) -> Result<bool, Refusal> {
-        let names = keys.iter().map(|loaded| loaded.key.clone()).collect();
-        let options = LockOptions { may_wait, wants_records: !self.shape.overwrites, deadline: self.deadline };
+    /// The same at another home, which also sends the records.
+    async fn load_from_home(
+        &mut self,
+        home: NodeId,
+        keys: Vec<LoadedKey<'a>>,
+        placeholders: &BTreeSet<Key>,
+        mut options: LockOptions,
+    ) -> Result<bool, Interruption> {
+        if options.wanted == WantedRecords::ForDelete && !self.path.local.has_format(REDIS_LISTS) {
+            options.wanted = WantedRecords::Whole;
+        }
         let ns = &self.keys.router.database.namespace;
-        let Some(mut records) = self.home_locks.lock(home, ns, names, options).await else { return Ok(false) };
+        let mut keys = keys;
+        keys.sort_by_key(|loaded| loaded.slot);
         let mut large = Vec::new();
-        for mut loaded in keys {
-            if let Some(record) = records.remove(&loaded.key) {
-                self.path.load_record(&mut loaded, record);
-                self.keys.insert(KeyPlace::Remote(home), loaded)?;
-            } else {
-                large.push((KeyPlace::Remote(home), loaded));
+        while !keys.is_empty() {
+            let names: Vec<Key> = HomeLocks::next_request(keys.iter().map(|loaded| &loaded.key));
+            let requested: Vec<_> = keys.drain(..names.len()).collect();
+            let Some(records) = self.home_locks.lock_some(home, ns, names, options).await else { return Ok(false) };
+            let mut records = records.into_iter();
+            for mut loaded in requested {
+                match records.next() {
+                    _ if placeholders.contains(&loaded.key) => {}
+                    Some(record) => {
+                        self.path.load_record(&mut loaded, record);
+                        if options.wanted == WantedRecords::ForDelete {
+                            records::mark_omitted_value(&mut loaded.entry);
+                        }
+                        self.keys.insert(KeyPlace::Remote(home), loaded)?;
+                    }
+                    None => large.push((KeyPlace::Remote(home), loaded)),
+                }
             }
         }
         self.load_from_peers(large, true).await?;
         Ok(true)
     }
 
-    async fn load_from_peers(&mut self, keys: Vec<(KeyPlace, LoadedKey<'a>)>, is_exact: bool) -> Result<(), Refusal> {
-        let Self { path, deadline, ref shape, .. } = *self;
-        let router = self.keys.router;
-        let strong: Vec<Slot> = keys.iter().filter(|(place, _)| *place == KeyPlace::Strong).map(|(_, loaded)| loaded.slot).collect();
-        strong::check_key_count(strong.len() + self.keys.keys.values().filter(|key| key.place == KeyPlace::Strong).count())?;
-        if shape.may_write && !shape.overwrites && self.strong_guards.is_empty() {
-            for slot in strong.into_iter().collect::<BTreeSet<Slot>>() {
-                self.strong_guards.push(path.state.strong_locks.lock(slot, deadline).await?);
+    /// These locks only save conflicts. So a batch that already holds a lock does without them, where waiting could deadlock.
+    async fn lock_strong_keys(&mut self, keys: &[(KeyPlace, LoadedKey<'a>)], may_wait: bool) -> Result<(), Refusal> {
+        let slots: Vec<Slot> = keys.iter().filter(|(place, _)| *place == KeyPlace::Strong).map(|(_, loaded)| loaded.slot).collect();
+        if slots.is_empty() {
+            return Ok(());
+        }
+        strong::check_key_count(slots.len() + self.keys.keys.iter().filter(|key| key.place == KeyPlace::Strong).count())?;
+        if may_wait && self.shape.may_write && !self.shape.overwrites && self.strong_guards.is_empty() {
+            for slot in BTreeSet::from_iter(slots) {
+                self.strong_guards.push(self.path.state.strong_locks.lock(slot, self.deadline).await?);
             }
         }
+        Ok(())
+    }
+
+    async fn load_from_peers(&mut self, keys: Vec<(KeyPlace, LoadedKey<'a>)>, is_exact: bool) -> Result<(), Interruption> {
+        let Self { path, deadline, ref shape, .. } = *self;
+        let router = self.keys.router;
         let read = |(place, missing): (KeyPlace, LoadedKey<'a>)| async move {
             if shape.overwrites {
                 return Ok((place, missing));

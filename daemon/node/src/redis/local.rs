@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use isochrone_command::internal::UNCHARGED_BYTES;
 use isochrone_command::{KeyVersion, Level, RedisDatabase, Refusal};
 use isochrone_config::{Mode, NamespaceSpec, Retention};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros};
@@ -39,7 +40,10 @@ pub(super) struct LoadedKey<'a> {
 
 impl<'a> LoadedKey<'a> {
     pub(super) fn missing(spec: &'a NamespaceSpec, key: Key) -> Self {
-        let slot = ClusterView::slot(&spec.name, key.as_bytes());
+        Self::in_slot(spec, ClusterView::slot(&spec.name, key.as_bytes()), key)
+    }
+
+    pub(super) const fn in_slot(spec: &'a NamespaceSpec, slot: Slot, key: Key) -> Self {
         Self { spec, slot, key, stored: None, record: None, entry: None, lost_through: None, is_only_inspected: false }
     }
 
@@ -97,7 +101,8 @@ impl RedisPath {
     pub(crate) fn try_run(&self, database: &RedisDatabase, command: &Command, arguments: &[&[u8]]) -> Option<Reply> {
         let mut keys = command.keys(arguments);
         let (key, view) = (keys.next(), self.local.view.load());
-        if keys.next().is_some() || command.is_script() || !self.formats.allows_redis() || self.local.is_out_of_cluster() {
+        let is_slow = keys.next().is_some() || command.is_script() || command.needs_strong_keys() || command.name() == "memory";
+        if is_slow || !self.formats.allows_redis() || self.local.is_out_of_cluster() {
             return None;
         }
         let spec = view.namespace(key.map_or(&database.namespace, |key| database.namespace_of(key)))?;
@@ -105,12 +110,15 @@ impl RedisPath {
         let run = |keyspace: &mut SingleKey<'_, '_>, now_ms| {
             let mut batch = Batch::new(keyspace, &interpreter, &limits, now_ms, self.state.seed());
             let reply = batch.run_resolved(command, arguments).ok()?;
+            if batch.reply_bytes() > UNCHARGED_BYTES && !self.state.memory.has_room(batch.reply_bytes()) {
+                return None;
+            }
             Some((reply, batch.commit().effects))
         };
         let Some(key) = key else {
             return (!command.may_write()).then(|| run(&mut SingleKey(None), self.now_ms()))?.map(|(reply, _)| reply);
         };
-        let mut loaded = LoadedKey::missing(spec, Key::from_slice(key).ok()?);
+        let mut loaded = LoadedKey::missing(spec, Key::long(key).ok()?);
         let needs_sync = command.may_write() && spec.keeping == Retention::Durable;
         if spec.mode == Mode::Strong || needs_sync {
             return None;
@@ -152,12 +160,21 @@ impl RedisPath {
 
     /// Reads a key from the local store. The caller holds the lock of its slot.
     pub(super) fn load_local(&self, loaded: &mut LoadedKey<'_>) -> Result<(), Refusal> {
-        self.load_record(loaded, self.read_local(loaded)?);
+        self.load_local_record(loaded, self.read_local(loaded)?);
+        Ok(())
+    }
+
+    pub(super) fn load_local_record(&self, loaded: &mut LoadedKey<'_>, record: Option<Record>) {
+        self.load_record(loaded, record);
         if self.local.has_cache_rules() && self.local.view.load().members.len() > 1 {
             let is_evictable = loaded.spec.keeping == Retention::Evictable;
             loaded.lost_through = Some(if is_evictable { self.store.lost_through(loaded.slot) } else { Hlc::ZERO });
         }
-        Ok(())
+    }
+
+    /// The record as far as a delete needs it.
+    pub(super) fn without_value(&self, spec: &NamespaceSpec, record: Record) -> Record {
+        records::without_value(self.local.flushes.apply(&spec.name, record))
     }
 
     pub(super) fn read_local(&self, loaded: &LoadedKey<'_>) -> Result<Option<Record>, Refusal> {
@@ -259,6 +276,8 @@ impl RedisPath {
     ) -> Result<(), Refusal> {
         let Some((first, _)) = written.first() else { return Ok(()) };
         let evictable = self.writes.check_write(view, &first.spec.name, &first.key, Level::Local)?;
+        // The store keeps its keys by slot.
+        written.sort_by_cached_key(|(loaded, _)| loaded.slot);
         let issued = self.local.stamps.issue(self.local.now());
         let mut unused = Some(issued);
         for (loaded, effects) in &mut written {

@@ -28,6 +28,8 @@ pub(super) enum RedisRequest {
     Unlock(u64),
     /// A step of a hand-over (C3).
     HandOver(HandOverStep),
+    /// Like `Lock`, for keys that the sender deletes. A string or a hash comes as an empty string. Since cluster format 7.
+    LockToDelete(LockRequest),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -37,7 +39,7 @@ pub(super) struct LockRequest {
     pub(super) ns: Namespace,
     /// In the order of their slots.
     pub(super) keys: Vec<Key>,
-    /// Whether the receiver waits for a lock that is held.
+    /// Whether the receiver waits until the deadline for a lock that is held, or only briefly.
     pub(super) may_wait: bool,
     pub(super) wants_records: bool,
 }
@@ -105,4 +107,21 @@ pub(super) struct PublishedMessage {
     pub(super) ns: Namespace,
     pub(super) channel: Bytes,
     pub(super) payload: Bytes,
+}
+
+/// A message of [`crate::wire::SUBSCRIPTIONS`]. The receiver acknowledges each with a frame of one byte.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SubscriptionUpdate {
+    /// Whether it replaces what the stream has reported so far.
+    pub(super) is_reset: bool,
+    pub(super) counts: Vec<SubscriberCount>,
+}
+
+/// The sender's subscriptions of one name.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SubscriberCount {
+    pub(super) ns: Namespace,
+    pub(super) is_pattern: bool,
+    pub(super) name: Bytes,
+    pub(super) count: u32,
 }

@@ -5,13 +5,14 @@
 //!   run ──> dispatch ──> all keys have one other home? ──> forward ══QUIC══> the home's execution
 //!              │                                             │
 //!              └──> execution: load keys ──> Batch::run ──> commit: strong keys on condition,
-//!                      ^  a script needs another key  │             local keys under their locks,
+//!                      ^  a script waits for a key    │             local keys under their locks,
 //!                      └──────────────────────────────┘             other keys as commands for their homes
 //! ```
 //!
 //! The *home* of an eventual key is the replica that runs all of a region's commands on it, one at a time (R3). Keys at other
 //! homes are locked there before they are loaded (C6).
 
+mod commit;
 mod dispatch;
 mod execution;
 mod flush;
@@ -32,7 +33,11 @@ mod moved_homes;
 mod pinned;
 mod publish;
 mod records;
+mod router;
+mod shape;
+mod statistics;
 mod strong;
+mod subscriptions;
 mod views;
 mod wait;
 
@@ -42,6 +47,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use isochrone_command::internal::{MemoryBudget, RefusedCommands};
 use isochrone_command::{Channels, RedisDatabase, Refusal};
 use isochrone_config::{ByteSize, NamespaceSpec};
 use isochrone_gossip::{Call, CallError, PeerBytes};
@@ -55,14 +61,17 @@ use tokio::time::Instant;
 
 pub(crate) use self::flush::spread_flushes;
 use self::forwarding::UnderLocks;
-use self::groups::KeyQueues;
+use self::groups::{ContendedSlots, KeyQueues};
 use self::hand_over::AwayHomes;
 use self::home_locks::GrantedLocks;
 use self::homes::RecentWrites;
-use self::listing::ScanCursors;
+use self::listing::{LARGE_LISTINGS_MAX, ScanCursors};
 use self::messages::RedisRequest;
 use self::publish::PeerQueues;
+use self::statistics::DatabaseCounts;
+use self::subscriptions::PeerSubscriptions;
 use self::views::CollectionViews;
+use crate::cluster::format::REDIS_LISTS;
 use crate::cluster::local::LocalNode;
 use crate::cluster::slot_locks::SlotLocks;
 use crate::cluster::view::ClusterView;
@@ -73,6 +82,7 @@ use crate::eventual::revalidation::Revalidation;
 use crate::eventual::write::WritePath;
 use crate::strong::path::StrongPath;
 use crate::upgrade::FormatGate;
+use crate::watch::WatchService;
 use crate::wire;
 use crate::wire::error::ExchangeError;
 
@@ -95,6 +105,7 @@ pub(crate) struct RedisPath {
     pub(crate) strong_path: Arc<StrongPath>,
     pub(crate) revalidation: Arc<Revalidation>,
     pub(crate) formats: Arc<FormatGate>,
+    pub(crate) watching: Arc<WatchService>,
     pub(crate) store: Store,
     pub(crate) state: RedisState,
 }
@@ -102,6 +113,8 @@ pub(crate) struct RedisPath {
 /// What a daemon keeps in memory for Redis commands.
 pub(crate) struct RedisState {
     pub(crate) channels: Channels,
+    pub(crate) memory: Arc<MemoryBudget>,
+    pub(crate) refused: Arc<RefusedCommands>,
     scripts: Arc<ScriptCache>,
     /// Held from reading an eventual key until its new record is readable.
     locks: SlotLocks,
@@ -112,12 +125,16 @@ pub(crate) struct RedisState {
     /// The latest placement whose moved homes have taken over.
     handed_over: ArcSwap<Placement>,
     queues: KeyQueues,
+    contended_slots: ContendedSlots,
     views: CollectionViews,
     recent_writes: RecentWrites,
     /// The writes that this daemon has forwarded, for listings and `WAIT`.
     forwarded: Mutex<Session>,
     cursors: Mutex<ScanCursors>,
+    listing_turns: tokio::sync::Semaphore,
+    database_counts: DatabaseCounts,
     peer_queues: PeerQueues,
+    peer_subscriptions: PeerSubscriptions,
     /// Held while flush times are written to disk.
     flushing: tokio::sync::Mutex<()>,
     flushed: tokio::sync::Notify,
@@ -126,8 +143,11 @@ pub(crate) struct RedisState {
 
 impl RedisState {
     pub(crate) fn new(seed: u64, store: &Store, placement: Arc<Placement>, locks: SlotLocks) -> Self {
+        let memory = Arc::<MemoryBudget>::default();
         Self {
-            channels: Channels::default(),
+            channels: Channels::with_budget(Arc::clone(&memory)),
+            memory,
+            refused: Arc::default(),
             scripts: Arc::new(ScriptCache::new(SCRIPT_CACHE_BYTES)),
             locks,
             strong_locks: SlotLocks::default(),
@@ -135,11 +155,15 @@ impl RedisState {
             away: AwayHomes::default(),
             handed_over: ArcSwap::new(placement),
             queues: KeyQueues::default(),
+            contended_slots: ContendedSlots::default(),
             views: CollectionViews::new(usize::try_from(store.memory_bytes_max() / 2).unwrap_or(usize::MAX)),
             recent_writes: RecentWrites::default(),
             forwarded: Mutex::default(),
             cursors: Mutex::default(),
+            listing_turns: tokio::sync::Semaphore::new(LARGE_LISTINGS_MAX),
+            database_counts: DatabaseCounts::default(),
             peer_queues: PeerQueues::default(),
+            peer_subscriptions: PeerSubscriptions::default(),
             flushing: tokio::sync::Mutex::default(),
             flushed: tokio::sync::Notify::new(),
             next_seed: AtomicU64::new(seed),
@@ -159,7 +183,9 @@ fn spec_of<'a>(view: &'a ClusterView, ns: &Namespace) -> Result<&'a NamespaceSpe
 impl RedisPath {
     fn limits(&self, spec: &NamespaceSpec) -> Limits {
         let mut limits = Limits::default();
-        (limits.key_bytes, limits.allows_empty_key, limits.members) = (Key::BYTES_MAX, false, ELEMENTS_MAX);
+        limits.key_bytes = if self.local.has_format(REDIS_LISTS) { Key::LONG_BYTES_MAX } else { Key::BYTES_MAX };
+        limits.allows_empty_key = false;
+        limits.members = ELEMENTS_MAX;
         limits.value_bytes = spec.value_bytes_max(ByteSize::bytes(self.local.options.value_bytes)).as_usize();
         limits
     }
@@ -210,7 +236,8 @@ impl RedisPath {
     pub(crate) async fn serve(self: &Arc<Self>, from: NodeId, body: &PeerBytes, deadline: Instant) -> Result<Bytes, ExchangeError> {
         Ok(match wire::read(body)? {
             RedisRequest::Run(batch) => wire::encode(&self.run_forwarded(from, batch, None, deadline).await),
-            RedisRequest::Lock(request) => wire::encode(&self.grant_locks(from, request, deadline).await),
+            RedisRequest::Lock(request) => wire::encode(&self.grant_locks(from, request, false, deadline).await),
+            RedisRequest::LockToDelete(request) => wire::encode(&self.grant_locks(from, request, true, deadline).await),
             RedisRequest::Commit { locks, now_ms, batch } => {
                 wire::encode(&self.run_forwarded(from, batch, Some(UnderLocks { locks, now_ms }), deadline).await)
             }

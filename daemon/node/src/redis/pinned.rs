@@ -3,7 +3,7 @@
 use isochrone_ident::Key;
 use isochrone_pins::MessagePins;
 
-use super::messages::{FlushTimes, ForwardedOutcome, LockOutcome, PublishedMessage, RedisRequest};
+use super::messages::{FlushTimes, ForwardedOutcome, LockOutcome, PublishedMessage, RedisRequest, SubscriptionUpdate};
 
 #[test]
 fn m3_messages_keep_their_bytes() {
@@ -14,5 +14,6 @@ fn m3_messages_keep_their_bytes() {
         .message::<FlushTimes>("flush-times", [])
         .message::<Option<Key>>("cursor-position", [])
         .message::<PublishedMessage>("published-message", [])
+        .message::<SubscriptionUpdate>("subscription-update", [])
         .check("redis");
 }

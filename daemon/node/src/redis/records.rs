@@ -8,6 +8,11 @@ use isochrone_ident::WallMicros;
 use isochrone_redis::{Amount, Effect, Entry, Value, ValueType};
 use isochrone_replica::{Addend, CollectionKind, Edit, Live, Record, State};
 
+/// A list is encoded like a set, in its order. Only strong keys have lists.
+const LIST_CONTENT_TYPE: &str = "application/vnd.isochrone.list";
+/// Stands for a value that was not loaded. It is recognized by its address.
+static OMITTED_VALUE: [u8; 1] = [0];
+
 fn millis_of(deadline: Option<WallMicros>) -> Option<i64> {
     deadline.map(|deadline| deadline.millis().cast_signed())
 }
@@ -51,6 +56,45 @@ pub(super) fn entry_of(record: &Record) -> Option<Entry> {
     Some(Entry { value, expires_at_ms: millis_of(object.deadline()) })
 }
 
+/// The entry of a strong key's value, if that is a list.
+pub(super) fn list_entry(live: &Live) -> Option<Entry> {
+    if live.content_type.as_deref() != Some(LIST_CONTENT_TYPE) {
+        return None;
+    }
+    let (_, elements) = CollectionKind::decode(&Live { content_type: Some(CollectionKind::Set.content_type().into()), ..live.clone() })?;
+    let list = elements.into_iter().map(|(element, _)| element).collect();
+    Some(Entry { value: Value::List(Arc::new(list)), expires_at_ms: millis_of(live.expires_at) })
+}
+
+/// Replaces a string or a hash with an empty string. A delete treats them all alike, but needs the members of a set.
+pub(super) fn without_value(record: Record) -> Record {
+    let is_replaceable = match (&record.state, record.as_object()) {
+        (State::Live(live), _) => live.content_type.as_deref().is_none_or(|text| !text.starts_with("application/vnd.isochrone.")),
+        (_, Some(object)) => [object, &*object.effective()].iter().all(|object| match object.collection_kind() {
+            Some(kind) => kind == CollectionKind::Hash,
+            None => object.string().is_some(),
+        }),
+        _ => false,
+    };
+    if !is_replaceable {
+        return record;
+    }
+    Record::live(record.version, Live { value: Bytes::new(), content_type: None, expires_at: record.expires_at() })
+}
+
+/// Marks the entry of a record that has been through [`without_value`].
+pub(super) fn mark_omitted_value(entry: &mut Option<Entry>) {
+    if let Some(Entry { value: Value::String(value), .. }) = entry
+        && value.is_empty()
+    {
+        *value = Bytes::from_static(&OMITTED_VALUE);
+    }
+}
+
+pub(super) fn lacks_value(entry: Option<&Entry>) -> bool {
+    matches!(entry, Some(Entry { value: Value::String(value), .. }) if value.as_ptr() == OMITTED_VALUE.as_ptr())
+}
+
 /// The entry of `record`, given that of an earlier state of the key.
 pub(super) fn updated_entry(earlier: &Record, entry: Entry, record: &Record) -> Option<Entry> {
     let Some((earlier, object)) = earlier.as_object().zip(record.as_object()) else {
@@ -79,6 +123,10 @@ pub(super) fn live_of(entry: &Entry) -> Live {
         Value::Set(set) => CollectionKind::Set.encode(set.iter().map(|member| (member.clone(), Bytes::new())), expires_at),
         Value::SortedSet(set) => {
             CollectionKind::SortedSet.encode(set.iter().map(|(member, score)| (member.clone(), score_text(score))), expires_at)
+        }
+        Value::List(list) => {
+            let as_set = CollectionKind::Set.encode(list.iter().map(|element| (element.clone(), Bytes::new())), expires_at);
+            Live { content_type: Some(LIST_CONTENT_TYPE.into()), ..as_set }
         }
         _ => unreachable!("the commands create no other types"),
     }

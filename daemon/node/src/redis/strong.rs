@@ -7,19 +7,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isochrone_command::{
-    Condition, KeyRequirement, Level, Matcher, Preconditions, ReadCommand, Refusal, TransactionAct, TransactionCommand, TransactionOp,
-    WriteCommand, WriteOp,
+    Condition, KeyRequirement, Level, Matcher, Object, Preconditions, ReadCommand, Refusal, TransactionAct, TransactionCommand,
+    TransactionOp, WriteCommand, WriteOp,
 };
 use isochrone_ident::{Key, Namespace, WallMicros};
+use isochrone_quorum::KeyName;
 use isochrone_redis::{Effect, Value};
-use isochrone_replica::{Live, Record, State};
+use isochrone_replica::{Live, Record, Session, State};
 use tokio::time::Instant;
 
 use super::local::LoadedKey;
 use super::{RedisPath, records};
+use crate::strong::journal::WriteSteps;
 
 /// The most strong keys in one batch.
 const KEYS_MAX: usize = 256;
+/// A copy is as old as the start of its write, which can take a few round trips.
+const GUESS_AGE_MAX_MS: u64 = 1000;
 /// The TTLs that this module passes on count from here, so that deadlines are exact.
 const TTL_ORIGIN: WallMicros = WallMicros(0);
 
@@ -34,11 +38,27 @@ impl RedisPath {
     pub(super) async fn load_strong(&self, loaded: &mut LoadedKey<'_>, deadline: Instant) -> Result<(), Refusal> {
         let (ns, key) = (loaded.spec.name.clone(), loaded.key.clone());
         let command = ReadCommand { ns, key, level: Level::Strong, for_update: false, session: None, deadline };
-        if let Some(object) = Box::pin(self.strong_path.read_strong(loaded.spec, command)).await?.object {
-            let live = Live { value: object.value, content_type: object.content_type, expires_at: object.expires_at };
-            self.load_record(loaded, Some(Record::live(object.version, live)));
-        }
+        let served = Box::pin(self.strong_path.read_strong(loaded.spec, command)).await?;
+        self.load_object(loaded, served.object);
         Ok(())
+    }
+
+    /// Loads what this daemon has just read or written, if anything. Only a conditional write can confirm that it is still current.
+    pub(super) fn guess_strong(&self, loaded: &mut LoadedKey<'_>) -> bool {
+        let key = KeyName { namespace: loaded.spec.name.clone(), key: loaded.key.clone() };
+        let Some(served) = self.strong_path.copy_within(GUESS_AGE_MAX_MS, &key, &Session::default()) else { return false };
+        self.load_object(loaded, served.object);
+        true
+    }
+
+    fn load_object(&self, loaded: &mut LoadedKey<'_>, object: Option<Object>) {
+        let Some(object) = object else { return };
+        let live = Live { value: object.value, content_type: object.content_type, expires_at: object.expires_at };
+        let list = records::list_entry(&live);
+        self.load_record(loaded, Some(Record::live(object.version, live)));
+        if list.is_some() {
+            loaded.entry = list;
+        }
     }
 
     /// The write that stores a key's entry, unless nothing has changed.
@@ -71,6 +91,7 @@ impl RedisPath {
     pub(super) async fn commit_strong(
         self: &Arc<Self>,
         mut keys: Vec<(&mut LoadedKey<'_>, Vec<Effect>)>,
+        steps: WriteSteps,
         is_conditional: bool,
         now_ms: i64,
         deadline: Instant,
@@ -94,7 +115,7 @@ impl RedisPath {
             Some(_) => Preconditions { if_none_match: Some(Matcher::Any), ..Preconditions::default() },
             None => Preconditions::default(),
         };
-        match self.write_strong(ns, key, op, preconditions, deadline).await {
+        match self.write_strong(ns, key, op, preconditions, steps, deadline).await {
             Err(Refusal::PreconditionFailed { .. }) => Ok(false),
             written => written.map(|()| true),
         }
@@ -106,6 +127,7 @@ impl RedisPath {
         key: Key,
         op: WriteOp,
         preconditions: Preconditions,
+        steps: WriteSteps,
         deadline: Instant,
     ) -> Result<(), Refusal> {
         let command = WriteCommand {
@@ -119,7 +141,7 @@ impl RedisPath {
             session: None,
             deadline,
         };
-        Box::pin(self.strong_path.write_strong_from(command, Some(TTL_ORIGIN))).await.map(drop)
+        Box::pin(self.strong_path.write_strong_from(command, Some(TTL_ORIGIN), &steps)).await.map(drop)
     }
 
     async fn transact(

@@ -14,6 +14,7 @@ use isochrone_quorum::{
     ProposalKind, RequestId, Requester, View, sagas_namespace, sessions_namespace, transactions_namespace,
 };
 use isochrone_store::Expiring;
+use isochrone_store::internal::PAGE_KEY_BYTES_MAX;
 use rand::RngExt;
 use tokio::time::Instant;
 
@@ -106,7 +107,12 @@ impl QuorumEngine {
             let state = self.store.key(slot, key);
             state.is_some_and(|state| state.accepted.is_none_or(|accepted| accepted.envelope.is_forgettable(now, bounds.skew_micros)))
         };
-        dead.into_iter().filter(is_over).take(COLLECTION_KEYS_MAX).collect()
+        let mut key_bytes = 0;
+        let fits = |name: &KeyName| {
+            key_bytes += name.key.as_bytes().len();
+            key_bytes <= PAGE_KEY_BYTES_MAX
+        };
+        dead.into_iter().filter(is_over).take(COLLECTION_KEYS_MAX).take_while(fits).collect()
     }
 }
 

@@ -16,6 +16,27 @@ use crate::wire::error::ExchangeError;
 /// The approximate overhead of an entry beyond its key and value, in bytes.
 const ENTRY_BYTES: usize = 256;
 
+/// The values that a key had between Redis commands which share one write, in order (R7). `None` stands for a delete.
+pub(crate) type WriteSteps = Vec<Option<Bytes>>;
+
+/// A request's fingerprint is this plus the number of its steps. So the register's ring shows which writes have steps.
+const STEPS_PRINT: u64 = 0x7374_6570_7300_0000;
+const STEPS_MAX: u64 = 255;
+
+pub(super) const fn print_of_steps(count: usize) -> u64 {
+    STEPS_PRINT + count as u64
+}
+
+/// The numbers of the steps of a request with this fingerprint.
+pub(crate) fn steps_of_print(print: u64) -> std::ops::RangeInclusive<u64> {
+    1..=print.checked_sub(STEPS_PRINT).filter(|count| *count <= STEPS_MAX).unwrap_or(0)
+}
+
+/// The revision under which journals and cursors list a step. No real revision is that far from another.
+pub(crate) const fn revision_of_step(revision: Revision, step: u64) -> Revision {
+    Revision(revision.0 ^ (step << 56))
+}
+
 /// A write that was chosen.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct ChosenWrite {

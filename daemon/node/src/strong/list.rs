@@ -18,6 +18,7 @@ use isochrone_command::{Level, ListCommand, ListPage, Listed, Refusal, revision_
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, WallMicros};
 use isochrone_placement::slot_of;
 use isochrone_quorum::{Ballot, Configuration, KeyName, Member, Outcome, Proposal, ProposalKind, Revision, Votes};
+use isochrone_store::internal::PAGE_KEY_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -209,6 +210,15 @@ impl StrongPath {
                 expires: held.expires,
             }));
             after = page.next;
+            let mut key_bytes = 0;
+            let is_beyond = |held: &StrongKey| {
+                key_bytes += held.key.as_bytes().len();
+                key_bytes > PAGE_KEY_BYTES_MAX
+            };
+            if let Some(last) = keys.iter().position(is_beyond) {
+                keys.truncate(last + 1);
+                return Ok(StrongKeys { next: Some(keys[last].key.clone()), keys });
+            }
             if after.is_none() || keys.len() >= limit {
                 break;
             }

@@ -197,7 +197,7 @@ impl StrongPath {
         copy.ok_or(refusal)
     }
 
-    fn copy_within(&self, max_ms: u64, key: &KeyName, session: &Session) -> Option<Served> {
+    pub(crate) fn copy_within(&self, max_ms: u64, key: &KeyName, session: &Session) -> Option<Served> {
         let chosen = &self.strong.chosen;
         let copy = chosen.get(key)?;
         let wall = copy.wall();

@@ -18,6 +18,7 @@ use rand::RngExt;
 use tokio::time::Instant;
 
 use super::fences::CheckedFence;
+use super::journal::{print_of_steps, revision_of_step};
 use super::operate::FinishedOperation;
 use super::read_copies::{CopyLookup, ReadStart};
 use crate::cluster::clock::millis;
@@ -107,18 +108,23 @@ impl StrongPath {
 
     /// Writes a key in a strong namespace.
     pub(crate) async fn write_strong(&self, command: WriteCommand) -> Result<Written, Refusal> {
-        self.write_strong_from(command, None).await
+        self.write_strong_from(command, None, &[]).await
     }
 
-    /// The same, with a TTL that counts from `ttl_origin` instead of from now.
-    pub(crate) async fn write_strong_from(&self, command: WriteCommand, ttl_origin: Option<WallMicros>) -> Result<Written, Refusal> {
+    /// The same, with a TTL that counts from `ttl_origin` instead of from now. Watchers get `steps` before the write.
+    pub(crate) async fn write_strong_from(
+        &self,
+        command: WriteCommand,
+        ttl_origin: Option<WallMicros>,
+        steps: &[Option<Bytes>],
+    ) -> Result<Written, Refusal> {
         self.check_strong_write()?;
         if matches!(command.op, WriteOp::Put { .. }) {
             self.check_strong_room()?;
         }
         let mut shown = self.check_fence(command.preconditions.fence.clone(), command.idempotency_key.is_some(), command.deadline).await?;
         loop {
-            match (self.write_register(&command, shown.as_ref(), ttl_origin).await, shown) {
+            match (self.write_register(&command, shown.as_ref(), ttl_origin, steps).await, shown) {
                 (Err(refusal), Some(fence)) => shown = Some(Box::pin(self.lift_fence(fence, refusal, command.deadline)).await?),
                 (result, _) => return result,
             }
@@ -130,13 +136,17 @@ impl StrongPath {
         command: &WriteCommand,
         shown: Option<&CheckedFence>,
         ttl_origin: Option<WallMicros>,
+        steps: &[Option<Bytes>],
     ) -> Result<Written, Refusal> {
         let mut session = self.sessions.session_of(command.session.as_ref().map(isochrone_command::SessionToken::as_str))?;
         let (began, since) = (Instant::now(), self.local.now());
         let key = KeyName { namespace: command.ns.clone(), key: command.key.clone() };
         let bytes = if let WriteOp::Put { value, .. } = &command.op { value.len() } else { 0 };
         let deadline = command.deadline.min(began + self.strong.deadline_for(&key, bytes));
-        let change = self.change(command, shown.map(CheckedFence::fence), ttl_origin, deadline);
+        let mut change = self.change(command, shown.map(CheckedFence::fence), ttl_origin, deadline);
+        if !steps.is_empty() {
+            change.id.print = print_of_steps(steps.len());
+        }
         let (written, is_repeat, until) = (value_of(&change.act), command.idempotency_key.is_some(), change.id.until);
         let proposal = Proposal { is_repeat, ..Proposal::from(ProposalKind::Change(change)) };
         let finished = self.operate_clearing_intents(key.clone(), proposal, deadline).await;
@@ -156,6 +166,9 @@ impl StrongPath {
         let receipt = self.strong_receipt(Level::Strong, None, session, Some(path));
         let (revision, effect) = ruling.map_err(|refusal| refusal.resting_on(&receipt))?;
         if effect.is_some() {
+            for (step, value) in (1..).zip(steps) {
+                self.journal.record(&key, revision_of_step(revision, step), value.clone(), since);
+            }
             self.journal.record(&key, revision, written.as_ref().map(|value| value.bytes.clone()), since);
         }
         self.strong.chosen.insert(key, revision, written, (!is_repeat).then_some(ReadStart { at: began, wall: since }));

@@ -1,8 +1,9 @@
 //! Starts a watch: decodes its cursor, waits for the writes that it has seen elsewhere, and adds it to the namespace's hub.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use isochrone_command::internal::KeyListener;
 use isochrone_command::{Level, Receipt, Refusal, WatchCommand, Watching};
 use isochrone_ident::{Namespace, lock};
 use isochrone_replica::{ClusterTag, Cursor};
@@ -10,7 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::backlog::ResumePoint;
-use super::hub::{self, JoinRequest};
+use super::hub::{self, JoinRequest, Joiner};
 use crate::watch::WatchService;
 
 /// The number of attempts to join a hub. A hub may exit just as a watcher arrives, and a new one is then started.
@@ -34,13 +35,28 @@ impl WatchService {
         };
         for _ in 0..TRIES {
             let (reply, begun) = oneshot::channel();
-            let join = JoinRequest { prefix: prefix.clone(), from: from.clone(), until: deadline, reply };
+            let join = JoinRequest { joiner: Joiner::Watcher { prefix: prefix.clone(), from: from.clone(), reply }, until: deadline };
             if self.hub(&ns)?.send(join).await.is_ok()
                 && let Ok(begun) = begun.await
             {
                 let region = self.local.me.region.clone();
                 let receipt = Receipt { consistency: Level::Local, region, age_ms: None, session: None, path: None };
                 return begun.map(|news| Watching { receipt, news });
+            }
+        }
+        Err(Refusal::NotReady { detail: "it is closing its watches".into() })
+    }
+
+    /// Adds a listener, which learns of every change from then on.
+    pub(crate) async fn listen(self: &Arc<Self>, ns: &Namespace, listener: Weak<dyn KeyListener>) -> Result<(), Refusal> {
+        self.check_watch(ns)?;
+        for _ in 0..TRIES {
+            let (reply, begun) = oneshot::channel();
+            let joiner = Joiner::Listener { listener: Weak::clone(&listener), reply };
+            if self.hub(ns)?.send(JoinRequest { joiner, until: Instant::now() + self.local.options.read_deadline }).await.is_ok()
+                && let Ok(begun) = begun.await
+            {
+                return begun;
             }
         }
         Err(Refusal::NotReady { detail: "it is closing its watches".into() })

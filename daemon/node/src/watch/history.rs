@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use isochrone_command::revision_version;
 use isochrone_gossip::{Call, Traffic};
-use isochrone_ident::{Hlc, NodeId};
+use isochrone_ident::{Hlc, Incarnation, NodeId, Version};
 use isochrone_quorum::{Content, Effect, Envelope, KeyName, Revision, settled_max};
 use isochrone_replica::ChangeRecord;
 
-use crate::strong::journal::{ChosenWrite, JournalRequest};
+use crate::strong::journal::{ChosenWrite, JournalRequest, revision_of_step, steps_of_print};
 use crate::watch::WatchService;
 use crate::wire;
 
@@ -33,7 +34,9 @@ pub(super) struct UndeliveredWrites {
 /// A write that precedes the one that a read returned.
 #[derive(Debug, Clone)]
 pub(super) struct EarlierWrite {
+    /// What journals and cursors list it as.
     pub(super) revision: Revision,
+    pub(super) version: Version,
     /// A time by which it had been accepted.
     pub(super) at: Hlc,
     /// `None` if no reachable daemon still has it.
@@ -60,9 +63,29 @@ impl UndeliveredWrites {
         })
     }
 
+    fn first(&self, shown: Revision) -> Revision {
+        self.after.map(|told| Revision(told.0 + 1)).or(self.accepted.keys().next().copied()).unwrap_or(shown)
+    }
+
+    /// The undelivered writes before `shown`, and the steps of those and of `shown`, in order.
+    fn earlier(&self, envelope: &Envelope, shown: Revision, now: Hlc, ring: usize) -> Vec<EarlierWrite> {
+        let write = |(revision, at): (Revision, Hlc)| EarlierWrite { revision, version: revision_version(revision.0), at, write: None };
+        let mut earlier: Vec<EarlierWrite> = self.passed_over(envelope, shown, now, ring).into_iter().map(write).collect();
+        for listed in envelope.ring.iter().filter(|listed| (self.first(shown)..=shown).contains(&listed.revision)) {
+            let at = self.accepted.get(&listed.revision).copied().unwrap_or(now);
+            for step in steps_of_print(listed.id.print) {
+                // It sorts between two revisions, and satisfies no precondition.
+                let version = Version { incarnation: Incarnation(step), ..revision_version(listed.revision.0 - 1) };
+                earlier.push(EarlierWrite { revision: revision_of_step(listed.revision, step), version, at, write: None });
+            }
+        }
+        earlier.sort_by_key(|write| write.version);
+        earlier
+    }
+
     /// The undelivered revisions below `shown` that were or may have been chosen.
     fn passed_over(&self, envelope: &Envelope, shown: Revision, now: Hlc, ring: usize) -> BTreeMap<Revision, Hlc> {
-        let first = self.after.map(|told| Revision(told.0 + 1)).or(self.accepted.keys().next().copied()).unwrap_or(shown);
+        let first = self.first(shown);
         let is_write = |effect| matches!(effect, Effect::Created | Effect::Replaced | Effect::Deleted | Effect::Settled);
         let chosen = envelope.ring.iter().filter(|listed| is_write(listed.effect)).map(|listed| listed.revision);
         let is_expiry = |revision| envelope.ring.iter().any(|listed| listed.revision == revision && listed.effect == Effect::Expired);
@@ -84,8 +107,9 @@ impl WatchService {
         shown: Revision,
         undelivered: &UndeliveredWrites,
     ) -> Vec<EarlierWrite> {
-        let passed = undelivered.passed_over(envelope, shown, Hlc::at(self.local.now()), self.local.options.strong.ring);
-        let (mut ask, mut found) = (JournalRequest { key, revisions: passed.keys().copied().collect() }, BTreeMap::new());
+        let passed = undelivered.earlier(envelope, shown, Hlc::at(self.local.now()), self.local.options.strong.ring);
+        let (mut ask, mut found) =
+            (JournalRequest { key, revisions: passed.iter().map(|write| write.revision).collect() }, BTreeMap::new());
         for pause_ms in PAUSES_MS {
             found.extend(self.strong_path.journal.find(&ask));
             ask.revisions.retain(|revision| !found.contains_key(revision));
@@ -101,7 +125,7 @@ impl WatchService {
                 found.extend(answer.unwrap_or_default());
             }
         }
-        passed.into_iter().map(|(revision, at)| EarlierWrite { revision, at, write: found.remove(&revision) }).collect()
+        passed.into_iter().map(|earlier| EarlierWrite { write: found.remove(&earlier.revision), ..earlier }).collect()
     }
 
     async fn journal_of(&self, peer: NodeId, ask: &JournalRequest) -> Option<Vec<(Revision, ChosenWrite)>> {

@@ -1,14 +1,15 @@
 //! A hub is the task that serves all watches of one namespace. It learns of changes, reads the keys' current state, and delivers events.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use isochrone_command::internal::KeyListener;
 use isochrone_command::{ChangeKind, Refusal, WatchEvent, WatchReceiver, watch_queue};
-use isochrone_ident::{Hlc, Incarnation, Key, Namespace, NodeId};
+use isochrone_ident::{Hlc, Incarnation, Key, Kind, Namespace, NodeId};
 use isochrone_replica::{ChangePosition, ChangeRecord, ClusterTag, Coverage, Cursor, Session, Since, UnreplicatedWrites};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -26,6 +27,7 @@ use super::sources::ChangeSources;
 use super::watchers::HubWatchers;
 use crate::cluster::local::stopped;
 use crate::cluster::view::ClusterView;
+use crate::eventual::copies::CopiedKey;
 use crate::watch::WatchService;
 
 /// How long a hub keeps running without watchers, because many of them reconnect.
@@ -35,11 +37,14 @@ const PAGE: usize = 256;
 
 /// A request to add a watch to a hub.
 pub(super) struct JoinRequest {
-    pub(super) prefix: Bytes,
-    pub(super) from: Option<ResumePoint>,
+    pub(super) joiner: Joiner,
     /// How long to wait for the required peers' streams.
     pub(super) until: Instant,
-    pub(super) reply: oneshot::Sender<Result<WatchReceiver, Refusal>>,
+}
+
+pub(super) enum Joiner {
+    Watcher { prefix: Bytes, from: Option<ResumePoint>, reply: oneshot::Sender<Result<WatchReceiver, Refusal>> },
+    Listener { listener: Weak<dyn KeyListener>, reply: oneshot::Sender<Result<(), Refusal>> },
 }
 
 /// The watches of one namespace.
@@ -53,6 +58,8 @@ pub(super) struct WatchHub {
     place: ChangePosition,
     watchers: HubWatchers,
     joins: Vec<JoinRequest>,
+    /// Whether a listener has joined. The hub then also follows the region's other daemons, which may be the homes of its keys.
+    has_listeners: bool,
     /// The versions that were delivered to all watchers.
     delivered: DeliveredVersions,
     /// The versions that were delivered only to resumed watchers. They may be later than those in `delivered`.
@@ -94,6 +101,7 @@ impl WatchHub {
             peers,
             watchers: HubWatchers::new(Arc::clone(&context.watches.count)),
             joins: Vec::new(),
+            has_listeners: false,
             delivered: DeliveredVersions::new(keys_max),
             ahead: DeliveredVersions::new(keys_max),
             reading: HubReads::default(),
@@ -122,7 +130,7 @@ impl WatchHub {
                 () = stopped(&mut stopping) => break,
                 _ = view.changed() => if !self.update_sources() { break },
                 _ = tick.tick() => self.tick(),
-                Some(join) = joins.recv() => self.joins.push(join),
+                Some(join) = joins.recv() => self.request_join(join),
                 (peer, heard) = self.peers.next() => self.on_peer_event(peer, heard),
                 found = self.reading.next() => self.found(found),
                 Some(step) = self.backlogs.next(), if !self.backlogs.is_empty() => self.caught_up(step),
@@ -142,11 +150,28 @@ impl WatchHub {
     fn update_sources(&mut self) -> bool {
         let Some(sources) = ChangeSources::of(&self.context, &self.ns) else { return false };
         if sources.here != self.sources.here {
+            self.notify_missed();
             self.gap("moved", "slots of this namespace have moved to or from this daemon; reread the keys");
         }
-        self.peers.follow(&self.context, &self.ns, &sources.peers());
         self.sources = Arc::new(sources);
+        self.follow_peers();
         true
+    }
+
+    fn follow_peers(&mut self) {
+        let mut peers = self.sources.peers();
+        if self.has_listeners && !self.is_strong {
+            peers.extend(self.context.local.view.load().neighbours.iter());
+        }
+        self.peers.follow(&self.context, &self.ns, &peers);
+    }
+
+    fn request_join(&mut self, join: JoinRequest) {
+        if matches!(join.joiner, Joiner::Listener { .. }) && !self.has_listeners {
+            self.has_listeners = true;
+            self.follow_peers();
+        }
+        self.joins.push(join);
     }
 
     /// Admits the waiting watchers once enough peers are followed to miss no change. Rejects those that have timed out.
@@ -154,34 +179,42 @@ impl WatchHub {
         if self.joins.is_empty() {
             return;
         }
-        let (me, peers) = (self.context.local.id(), &self.peers);
-        if self.sources.are_sufficient(|node| node == me || peers.is_up(node)) {
-            std::mem::take(&mut self.joins).into_iter().for_each(|join| self.join(join));
-        }
         let now = Instant::now();
-        for join in self.joins.extract_if(.., |join| join.until <= now) {
-            let detail = "too few replicas of this namespace are reporting their changes".into();
+        let is_sufficient = self.sources.are_sufficient(|node| node == self.context.local.id() || self.peers.is_up(node));
+        // A stream that starts later makes listeners drop all that they know.
+        let is_complete = self.peers.down().all(|node| !self.context.local.mesh.is_connected(node));
+        let too_few = || Refusal::NoReplica { detail: "too few replicas of this namespace are reporting their changes".into() };
+        for JoinRequest { joiner, until } in std::mem::take(&mut self.joins) {
             // The client may have disconnected.
-            let _ = join.reply.send(Err(Refusal::NoReplica { detail }));
+            match joiner {
+                Joiner::Watcher { prefix, from, reply } if is_sufficient => self.join(prefix, from, reply),
+                Joiner::Listener { listener, reply } if is_sufficient && (is_complete || until <= now) => {
+                    self.context.watches.listeners.add(&self.ns, listener);
+                    let _ = reply.send(Ok(()));
+                }
+                joiner if until > now => self.joins.push(JoinRequest { joiner, until }),
+                Joiner::Watcher { reply, .. } => _ = reply.send(Err(too_few())),
+                Joiner::Listener { reply, .. } => _ = reply.send(Err(too_few())),
+            }
         }
     }
 
-    fn join(&mut self, join: JoinRequest) {
+    fn join(&mut self, prefix: Bytes, from: Option<ResumePoint>, reply: oneshot::Sender<Result<WatchReceiver, Refusal>>) {
         let (out, news) = watch_queue(self.context.local.options.watch.queue);
-        if join.reply.send(Ok(news)).is_err() {
+        if reply.send(Ok(news)).is_err() {
             return;
         }
         let (watch, skew_ms) = (self.context.local.options.watch, self.context.local.options.clock.ahead_ms_max);
-        let from = join.from.as_ref();
         let replay = from
+            .as_ref()
             .filter(|_| self.is_strong)
             .map(|from| ReplayState::new(Arc::clone(&from.cursor), skew_ms, watch.recent, watch.queue.events));
         if self.is_strong && self.watchers.len() == 0 {
             // Writes made while there were no watchers need not be delivered.
             self.delivered = DeliveredVersions::new(watch.recent);
         }
-        let number = self.watchers.add(join.prefix.clone(), out.clone(), from, replay);
-        let Some(from) = join.from else {
+        let number = self.watchers.add(prefix.clone(), out.clone(), from.as_ref(), replay);
+        let Some(from) = from else {
             out.beat(Some(self.cursor()));
             return;
         };
@@ -189,8 +222,7 @@ impl WatchHub {
         self.seen.join(&from.cursor.shown);
         Arc::make_mut(&mut self.seen_elsewhere).join(&from.cursor.shown);
         out.beat(None);
-        let backlog =
-            WatcherBacklog { number, prefix: join.prefix, out, from: Arc::clone(&from.cursor), keys: std::collections::VecDeque::new() };
+        let backlog = WatcherBacklog { number, prefix, out, from: Arc::clone(&from.cursor), keys: std::collections::VecDeque::new() };
         let (context, ns, sources) = (Arc::clone(&self.context), self.ns.clone(), Arc::clone(&self.sources));
         self.backlogs.push(Box::pin(find_backlog(context, ns, sources, from, backlog)));
     }
@@ -245,8 +277,8 @@ impl WatchHub {
         if !std::mem::replace(&mut self.is_past_rings, is_past_rings) && is_past_rings {
             self.gap("unheard", "no quorum was reachable for so long that some writes may have been missed; reread the keys");
         }
-        let events = KeyEvents::new(key, shown, |version| {
-            self.lone.note_revision(key, version.hlc.0, Hlc::at(now));
+        let events = KeyEvents::new(key, shown, |revision| {
+            self.lone.note_revision(key, revision, Hlc::at(now));
             self.cursor()
         });
         self.watchers.deliver_writes(&Arc::new(events))
@@ -257,9 +289,11 @@ impl WatchHub {
         loop {
             let Ok(page) = self.log().after(&self.ns, self.place, PAGE) else {
                 self.place = self.log().head();
+                self.notify_missed();
                 return self.gap("behind", "the change log overflowed (`watch.recent`); reread the keys");
             };
             let is_last = page.changes.len() < PAGE;
+            self.notify_listeners(page.changes.iter().map(|(_, noted)| &noted.key));
             for (place, noted) in page.changes {
                 self.place = place;
                 self.changed(noted);
@@ -267,6 +301,20 @@ impl WatchHub {
             self.place = page.through;
             if is_last {
                 return;
+            }
+        }
+    }
+
+    fn notify_listeners<'k>(&self, keys: impl ExactSizeIterator<Item = &'k Key>) {
+        if !self.has_listeners || keys.len() == 0 {
+            return;
+        }
+        let listeners = self.context.watches.listeners.of(&self.ns);
+        for key in keys {
+            for listener in &listeners {
+                // A client that reads the key again must not get a read copy whose invalidation is still on its way.
+                self.context.reads.copies.written_here(&CopiedKey { ns: &self.ns, kind: Kind::Value, key: key.as_bytes() });
+                listener.changed(key);
             }
         }
     }
@@ -354,6 +402,10 @@ impl WatchHub {
             .into()
     }
 
+    fn notify_missed(&self) {
+        self.context.watches.listeners.notify(&self.ns, |listener| listener.missed());
+    }
+
     /// Sends every watcher a gap event.
     fn gap(&mut self, label: &'static str, reason: &'static str) {
         metrics::counter!("isochrone_watch_gaps_total", "reason" => label).increment(self.watchers.len() as u64);
@@ -361,8 +413,14 @@ impl WatchHub {
     }
 
     fn on_peer_event(&mut self, peer: NodeId, heard: PeerEvent) {
+        if let PeerEvent::Begun { is_whole } = heard
+            && !(is_whole && self.peers.is_whole_since(peer, Instant::now()))
+        {
+            self.notify_missed();
+        }
         let missed_from = self.peers.note(peer, &heard);
         if let PeerEvent::Changed(changes) = heard {
+            self.notify_listeners(changes.iter().map(|noted| &noted.key));
             // Changes to this daemon's own slots come from the local log.
             let here = |noted: &ChangeRecord| self.sources.here.contains(ClusterView::slot(&self.ns, noted.key.as_bytes()));
             let elsewhere: Vec<ChangeRecord> = changes.into_iter().filter(|noted| !here(noted)).collect();
@@ -386,7 +444,7 @@ impl WatchHub {
         let turns = u64::try_from(turns).unwrap_or(u64::MAX).max(1);
         let cursor = self.cursor();
         self.watchers.beat(self.turn, turns, &cursor);
-        if self.watchers.len() > 0 || !self.joins.is_empty() {
+        if self.watchers.len() > 0 || !self.joins.is_empty() || !self.context.watches.listeners.of(&self.ns).is_empty() {
             self.used = Instant::now();
         }
     }
@@ -437,12 +495,17 @@ fn catch_up_cursor(context: &WatchService, ns: &Namespace, seen: &Session, from:
 
 impl Drop for WatchHub {
     fn drop(&mut self) {
+        if self.has_listeners {
+            self.context.watches.listeners.end(&self.ns);
+        }
         self.watchers.end(&"this daemon has stopped serving the watch; resume at another daemon, or here shortly".into());
     }
 }
 
 /// Spawns a hub, and returns its join channel.
 pub(super) fn start(context: &Arc<WatchService>, ns: &Namespace) -> Option<mpsc::Sender<JoinRequest>> {
+    // It outlives the listener whose client came first, and must not wait for that listener's scripts.
+    let _runtime = context.local.runtime.enter();
     let hub = WatchHub::new(context, ns)?;
     let (join, joins) = mpsc::channel(64);
     tokio::spawn(hub.run(joins));

@@ -31,6 +31,7 @@ mod expiries;
 mod history;
 mod hub;
 mod key_state;
+mod listeners;
 mod log;
 mod peers;
 #[cfg(test)]
@@ -59,6 +60,7 @@ use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::read::ReadPath;
 use crate::strong::path::StrongPath;
 use hub::JoinRequest;
+use listeners::KeyListeners;
 use log::ChangeLog;
 
 /// Delivers changes to watchers. It accepts no writes.
@@ -79,6 +81,7 @@ pub(crate) struct OpenWatches {
     /// When this daemon started.
     started: Hlc,
     hubs: Mutex<BTreeMap<Namespace, mpsc::Sender<JoinRequest>>>,
+    pub(crate) listeners: KeyListeners,
     /// The number of watches in all hubs.
     count: Arc<AtomicUsize>,
     /// The number of watches that are still starting.
@@ -104,6 +107,7 @@ impl OpenWatches {
             strong: log(now, true),
             started: now,
             hubs: Mutex::default(),
+            listeners: KeyListeners::default(),
             count: Arc::default(),
             beginning: Arc::default(),
             closing: watch::Sender::new(false),

@@ -111,6 +111,11 @@ impl HubPeers {
         self.peers.get(&node).and_then(|peer| peer.whole_since).is_some_and(|since| since <= then)
     }
 
+    /// The peers whose streams are not up.
+    pub(super) fn down(&self) -> impl Iterator<Item = NodeId> {
+        self.peers.iter().filter(|(_, peer)| !peer.is_up).map(|(node, _)| *node)
+    }
+
     /// Whether the peer's stream is up.
     pub(super) fn is_up(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.is_up)

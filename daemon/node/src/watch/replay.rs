@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use isochrone_command::{ChangeKind, WatchEvent, WatchSender, revision_version};
-use isochrone_ident::{Hlc, Key, Version, WallMicros};
+use isochrone_command::{ChangeKind, WatchEvent, WatchSender};
+use isochrone_ident::{Hlc, Key, WallMicros};
 use isochrone_replica::Cursor;
 
 use super::delivered::DeliveredVersions;
@@ -32,17 +32,15 @@ pub(super) struct ReplayState {
 }
 
 impl KeyEvents {
-    /// Builds the events. `cursor_after` is called for each one, in order, to get its cursor.
-    pub(super) fn new(key: &Key, shown: ObservedState, mut cursor_after: impl FnMut(Version) -> Arc<str>) -> Self {
-        let mut event = |version, happened| Arc::new(WatchEvent::new(key.clone(), version, happened, cursor_after(version)));
+    /// Builds the events. `cursor_after` is called with the revision of each one, in order, to get its cursor.
+    pub(super) fn new(key: &Key, shown: ObservedState, mut cursor_after: impl FnMut(u64) -> Arc<str>) -> Self {
+        let mut event = |revision, version, happened| Arc::new(WatchEvent::new(key.clone(), version, happened, cursor_after(revision)));
         let of_earlier = |earlier: &EarlierWrite| {
-            Some(event(
-                revision_version(earlier.revision.0),
-                earlier.write.as_ref()?.value.clone().map_or(ChangeKind::Delete, ChangeKind::Put),
-            ))
+            let happened = earlier.write.as_ref()?.value.clone().map_or(ChangeKind::Delete, ChangeKind::Put);
+            Some(event(earlier.revision.0, earlier.version, happened))
         };
         let earlier = shown.earlier.iter().map(of_earlier).collect();
-        Self { last: event(shown.version, shown.happened.clone()), earlier, shown }
+        Self { last: event(shown.version.hlc.0, shown.version, shown.happened.clone()), earlier, shown }
     }
 
     /// Calls `send` for the events that a watcher lacks. If some cannot be delivered, the watcher gets a gap and only the last event.
@@ -89,9 +87,13 @@ impl ReplayState {
 
     /// How many of the earlier writes the watcher is known to have.
     fn first_undelivered(&self, key: &Key, shown: &ObservedState) -> usize {
-        let has = |revision: u64| self.from.lone.has_revision(key, revision) || self.delivered.has(key, revision_version(revision));
-        let is_told = |earlier: &EarlierWrite| has(earlier.revision.0) || is_covered(&self.from, earlier.at, self.skew_ms);
-        if has(shown.version.hlc.0) { shown.earlier.len() } else { shown.earlier.iter().rposition(is_told).map_or(0, |last| last + 1) }
+        let has = |revision: u64, version| self.from.lone.has_revision(key, revision) || self.delivered.has(key, version);
+        let is_told = |earlier: &EarlierWrite| has(earlier.revision.0, earlier.version) || is_covered(&self.from, earlier.at, self.skew_ms);
+        if has(shown.version.hlc.0, shown.version) {
+            shown.earlier.len()
+        } else {
+            shown.earlier.iter().rposition(is_told).map_or(0, |last| last + 1)
+        }
     }
 
     /// Whether this daemon would know if the watcher had already received a write that began at `began`.

@@ -89,6 +89,10 @@ pub(crate) const REVALIDATE: ServiceId = ServiceId(51);
 pub(crate) const CLOCK: ServiceId = ServiceId(52);
 /// The number of a cache's keys in some slots. Releases before cluster format 5 refuse it.
 pub(crate) const COUNT: ServiceId = ServiceId(53);
+/// The same for the keys with a TTL. Releases before cluster format 7 refuse it.
+pub(crate) const COUNT_EXPIRING: ServiceId = ServiceId(55);
+/// The stream on which a daemon reports how many subscribers its Redis channels have. Since cluster format 7.
+pub(crate) const SUBSCRIPTIONS: ServiceId = ServiceId(56);
 
 /// Watermarks that hold for every receiver: of one member, or the minimum of several.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,10 +5,10 @@ use super::arguments::{Options, integer, is};
 use super::collection::{ScanOptions, parse_cursor, scan_reply};
 use crate::batch::Batch;
 use crate::effect::Effect;
-use crate::failure::{Result, SYNTAX, error};
+use crate::failure::{Result, SYNTAX, error, wrong_arity};
 use crate::glob;
-use crate::keyspace::Keyspace;
 use crate::reply::Reply;
+use crate::value::Value;
 
 pub(super) fn del(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
     arguments[1..].iter().map(|key| batch.delete(key).map(i64::from)).sum::<Result<_>>().map(Reply::Integer)
@@ -34,7 +34,7 @@ fn move_key(batch: &mut Batch<'_>, source: &[u8], destination: &[u8], replace: b
     if !batch.exists(source)? {
         return Err(error("ERR no such key"));
     }
-    Ok(source != destination && copy_key(batch, source, destination, replace)? && batch.delete(source)?)
+    Ok(source != destination && copy_key(batch, "rename", source, destination, replace)? && batch.delete(source)?)
 }
 
 pub(super) fn copy(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
@@ -50,14 +50,32 @@ pub(super) fn copy(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Re
     if arguments[1] == arguments[2] {
         return Err(error("ERR source and destination objects are the same"));
     }
-    copy_key(batch, arguments[1], arguments[2], replace).map(Reply::flag)
+    copy_key(batch, "copy", arguments[1], arguments[2], replace).map(Reply::flag)
 }
 
-fn copy_key(batch: &mut Batch<'_>, source: &[u8], destination: &[u8], replace: bool) -> Result<bool> {
-    match batch.get(source)?.cloned() {
-        Some(entry) if replace || !batch.exists(destination)? => batch.write(destination, Effect::Replace(entry)).map(|()| true),
-        _ => Ok(false),
+fn copy_key(batch: &mut Batch<'_>, command: &'static str, source: &[u8], destination: &[u8], replace: bool) -> Result<bool> {
+    let Some(entry) = batch.get(source)?.cloned() else { return Ok(false) };
+    if !replace && batch.exists(destination)? {
+        return Ok(false);
     }
+    if matches!(entry.value, Value::List(_)) {
+        batch.require_strong(command, destination)?;
+    }
+    batch.write(destination, Effect::Replace(entry)).map(|()| true)
+}
+
+/// `MEMORY USAGE`: about what the key counts against the store's budget.
+pub(super) fn memory(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    const KEY_OVERHEAD_BYTES: usize = 64;
+    if !is(arguments[1], "usage") {
+        return Err(batch.refuse("memory", "ERR unknown subcommand. Isochrone supports MEMORY USAGE.".to_owned()));
+    }
+    let [_, _, key, options @ ..] = arguments else { return Err(wrong_arity("memory|usage").into()) };
+    let mut options = Options(options);
+    options.value("samples").map(integer).transpose()?;
+    options.finish()?;
+    let Some(bytes) = batch.get(key)?.map(|entry| entry.value.payload_bytes()) else { return Ok(Reply::Nil) };
+    Ok(Reply::count(KEY_OVERHEAD_BYTES + key.len() + bytes.max(batch.keyspace.stored_bytes(key))))
 }
 
 pub(super) fn dbsize(batch: &mut Batch<'_>, _: Arguments<'_>) -> Result<Reply> {
@@ -83,8 +101,10 @@ pub(super) fn scan(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Re
 
 fn list(batch: &mut Batch<'_>, cursor: u64, options: &ScanOptions<'_>) -> Result<(u64, Vec<Reply>)> {
     let count = options.count.min(batch.limits.listed_keys);
-    let scan = if options.type_name.is_some() { Keyspace::scan } else { Keyspace::scan_names };
-    let mut page = scan(batch.keyspace, glob::literal_prefix(options.pattern), cursor, count, batch.now_ms)?;
+    let mut page = match options.type_name {
+        Some(_) => batch.keyspace.scan(glob::literal_prefix(options.pattern), cursor, count, batch.now_ms)?,
+        None => batch.keyspace.scan_matching(options.pattern, cursor, count, batch.now_ms)?,
+    };
     page.keys.retain(|(key, value_type)| {
         options.type_name.is_none_or(|name| is(name, value_type.name())) && glob::matches(options.pattern, key)
     });

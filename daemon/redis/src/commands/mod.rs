@@ -3,10 +3,12 @@
 //! Redis reports the first fault that it finds, so the order in which a command checks its arguments and keys is part of its contract.
 
 pub(crate) mod arguments;
+mod blocking;
 mod collection;
 mod expiry;
 mod hashes;
 mod keys;
+mod lists;
 mod server;
 mod sets;
 mod sorted_set_algebra;
@@ -14,6 +16,7 @@ mod sorted_set_ranges;
 mod sorted_sets;
 mod strings;
 mod table;
+pub(crate) mod unsupported;
 
 use crate::batch::Batch;
 use crate::failure::{Failure, Result, excerpt, wrong_arity};
@@ -34,6 +37,8 @@ pub struct Command {
     arity: i8,
     access: Access,
     keys: Keys,
+    /// Whether its keys must be strong: it works on lists, or blocks.
+    needs_strong_keys: bool,
     handler: Handler,
 }
 
@@ -55,8 +60,10 @@ enum Access {
 enum Keys {
     None,
     First,
+    Second,
     FirstTwo,
     All,
+    AllButLast,
     /// Keys and values alternate.
     Alternating,
     /// The argument at this index is the number of keys that follow it.
@@ -104,6 +111,16 @@ impl Command {
         matches!(self.access, Access::Script { .. })
     }
 
+    pub(crate) fn is_allowed_in_scripts(&self) -> bool {
+        !self.is_script() && !matches!(self.name, "blpop" | "brpop" | "brpoplpush" | "blmove" | "bzpopmin" | "bzpopmax")
+    }
+
+    /// Whether it fails on eventual keys.
+    #[doc(hidden)]
+    pub fn needs_strong_keys(&self) -> bool {
+        self.needs_strong_keys
+    }
+
     /// Whether this call sets its keys without looking at them, so that its reply and effects do not depend on what they hold.
     pub fn overwrites(&self, arguments: &[&[u8]]) -> bool {
         let reads_key = |option: &&[u8]| ["nx", "xx", "get", "keepttl"].iter().any(|keyword| arguments::is(option, keyword));
@@ -112,7 +129,7 @@ impl Command {
 
     /// Whether it only inspects its keys, and so does not protect them from eviction. Redis looks those up with `LOOKUP_NOTOUCH`.
     pub fn only_inspects(&self) -> bool {
-        matches!(self.name, "exists" | "type" | "ttl" | "pttl" | "expiretime" | "pexpiretime")
+        matches!(self.name, "exists" | "memory" | "type" | "ttl" | "pttl" | "expiretime" | "pexpiretime")
     }
 
     /// Whether it deletes its keys whatever they hold.
@@ -126,7 +143,9 @@ impl Command {
             Keys::None | Keys::Counted(_) => [0, 0, 0],
             Keys::First | Keys::FirstAndCounted => [1, 1, 1],
             Keys::FirstTwo => [1, 2, 1],
+            Keys::Second => [2, 2, 1],
             Keys::All => [1, -1, 1],
+            Keys::AllButLast => [1, -2, 1],
             Keys::Alternating => [1, -1, 2],
         }
     }
@@ -138,7 +157,9 @@ impl Command {
             Keys::None => (1, 0, 1),
             Keys::First => (1, 1, 1),
             Keys::FirstTwo => (1, 2, 1),
+            Keys::Second => (2, 1, 1),
             Keys::All => (1, usize::MAX, 1),
+            Keys::AllButLast => (1, arguments.len().saturating_sub(2), 1),
             Keys::Alternating => (1, usize::MAX, 2),
             Keys::Counted(index) => (index + 1, count_at(index), 1),
             Keys::FirstAndCounted => (3, count_at(2), 1),
@@ -161,6 +182,9 @@ impl Command {
     }
 
     pub(crate) fn run(&self, batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+        if self.needs_strong_keys {
+            self.keys(arguments).try_for_each(|key| batch.require_strong(self.name, key))?;
+        }
         let written_before = batch.written_bytes();
         let removes = self.access == Access::Remove;
         let reply = match (self.handler)(batch, arguments) {

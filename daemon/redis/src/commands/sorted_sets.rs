@@ -115,14 +115,20 @@ pub(super) fn zpopmax(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result
 
 fn pop_from_one(batch: &mut Batch<'_>, arguments: Arguments<'_>, highest: bool) -> Result<Reply> {
     match arguments {
-        [_, key] => Ok(Reply::Array(pop(batch, key, 1, highest)?.into_iter().flat_map(member_and_score).collect())),
+        [_, key] => pop_one(batch, key, highest).map(Reply::Array),
         [_, key, count] => Ok(members_reply(pop(batch, key, pop_count(count)?, highest)?, true)),
         _ => Err(SYNTAX),
     }
 }
 
-pub(super) fn zmpop(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    let (keys, options) = arguments[2..].split_at_checked(key_count(arguments[1])?).ok_or(SYNTAX)?;
+/// The member and its score, or nothing.
+pub(super) fn pop_one(batch: &mut Batch<'_>, key: &[u8], highest: bool) -> Result<Vec<Reply>> {
+    Ok(pop(batch, key, 1, highest)?.into_iter().flat_map(member_and_score).collect())
+}
+
+/// The keys, whether the highest members are popped, and how many.
+pub(super) fn parse_multiple_pop(arguments: Arguments<'_>) -> Result<(Arguments<'_>, bool, usize)> {
+    let (keys, options) = arguments[1..].split_at_checked(key_count(arguments[0])?).ok_or(SYNTAX)?;
     let mut options = Options(options);
     let highest = options.flag("max");
     if !highest && !options.flag("min") {
@@ -130,6 +136,11 @@ pub(super) fn zmpop(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<R
     }
     let count = options.value("count").map_or(Ok(1), |count| at_least(count, 1, error("ERR count should be greater than 0")))?;
     options.finish()?;
+    Ok((keys, highest, count))
+}
+
+pub(super) fn zmpop(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    let (keys, highest, count) = parse_multiple_pop(&arguments[1..])?;
     for key in keys {
         let popped = pop(batch, key, count, highest)?;
         if !popped.is_empty() {

@@ -1,11 +1,26 @@
 //! The list of commands.
 
 use super::Access::{self, Publish, Read, Remove, Script, Write};
-use super::{Command, Handler, Keys, expiry, hashes, keys, server, sets, sorted_set_algebra, sorted_set_ranges, sorted_sets, strings};
+use super::{
+    Command, Handler, Keys, blocking, expiry, hashes, keys, lists, server, sets, sorted_set_algebra, sorted_set_ranges, sorted_sets,
+    strings,
+};
 use crate::script;
 
 const fn command(name: &'static str, arity: i8, access: Access, keys: Keys, handler: Handler) -> Command {
-    Command { name, sort_key: sort_key(name.as_bytes()).expect("a name has 1 to 16 bytes"), arity, access, keys, handler }
+    Command {
+        name,
+        sort_key: sort_key(name.as_bytes()).expect("a name has 1 to 16 bytes"),
+        arity,
+        access,
+        keys,
+        needs_strong_keys: false,
+        handler,
+    }
+}
+
+const fn strong(name: &'static str, arity: i8, access: Access, keys: Keys, handler: Handler) -> Command {
+    Command { needs_strong_keys: true, ..command(name, arity, access, keys, handler) }
 }
 
 /// A name in lower case as a number that sorts like it, and is much cheaper to compare.
@@ -21,6 +36,14 @@ pub(super) const fn sort_key(mut name: &[u8]) -> Option<u128> {
 /// Sorted by name, for binary search.
 pub(super) static COMMANDS: &[Command] = &[
     command("append", 3, Write, Keys::First, strings::append),
+    strong("blmove", 6, Write, Keys::FirstTwo, blocking::blmove),
+    strong("blmpop", -5, Write, Keys::Counted(2), blocking::blmpop),
+    strong("blpop", -3, Write, Keys::AllButLast, blocking::blpop),
+    strong("brpop", -3, Write, Keys::AllButLast, blocking::brpop),
+    strong("brpoplpush", 4, Write, Keys::FirstTwo, blocking::brpoplpush),
+    strong("bzmpop", -5, Write, Keys::Counted(2), blocking::bzmpop),
+    strong("bzpopmax", -3, Write, Keys::AllButLast, blocking::bzpopmax),
+    strong("bzpopmin", -3, Write, Keys::AllButLast, blocking::bzpopmin),
     command("copy", -3, Write, Keys::FirstTwo, keys::copy),
     command("dbsize", 1, Read, Keys::None, keys::dbsize),
     command("decr", 2, Write, Keys::First, strings::decr),
@@ -60,6 +83,20 @@ pub(super) static COMMANDS: &[Command] = &[
     command("incrby", 3, Write, Keys::First, strings::incrby),
     command("incrbyfloat", 3, Write, Keys::First, strings::incrbyfloat),
     command("keys", 2, Read, Keys::None, keys::keys),
+    strong("lindex", 3, Read, Keys::First, lists::lindex),
+    strong("linsert", 5, Write, Keys::First, lists::linsert),
+    strong("llen", 2, Read, Keys::First, lists::llen),
+    strong("lmove", 5, Write, Keys::FirstTwo, lists::lmove),
+    strong("lmpop", -4, Write, Keys::Counted(1), lists::lmpop),
+    strong("lpop", -2, Write, Keys::First, lists::lpop),
+    strong("lpos", -3, Read, Keys::First, lists::lpos),
+    strong("lpush", -3, Write, Keys::First, lists::lpush),
+    strong("lpushx", -3, Write, Keys::First, lists::lpushx),
+    strong("lrange", 4, Read, Keys::First, lists::lrange),
+    strong("lrem", 4, Write, Keys::First, lists::lrem),
+    strong("lset", 4, Write, Keys::First, lists::lset),
+    strong("ltrim", 4, Write, Keys::First, lists::ltrim),
+    command("memory", -2, Read, Keys::Second, keys::memory),
     command("mget", -2, Read, Keys::All, strings::mget),
     command("mset", -3, Write, Keys::Alternating, strings::mset),
     command("msetnx", -3, Write, Keys::Alternating, strings::msetnx),
@@ -74,6 +111,10 @@ pub(super) static COMMANDS: &[Command] = &[
     command("randomkey", 1, Read, Keys::None, keys::randomkey),
     command("rename", 3, Write, Keys::FirstTwo, keys::rename),
     command("renamenx", 3, Write, Keys::FirstTwo, keys::renamenx),
+    strong("rpop", -2, Write, Keys::First, lists::rpop),
+    strong("rpoplpush", 3, Write, Keys::FirstTwo, lists::rpoplpush),
+    strong("rpush", -3, Write, Keys::First, lists::rpush),
+    strong("rpushx", -3, Write, Keys::First, lists::rpushx),
     command("sadd", -3, Write, Keys::First, sets::sadd),
     command("scan", -2, Read, Keys::None, keys::scan),
     command("scard", 2, Read, Keys::First, sets::scard),

@@ -24,6 +24,7 @@ pub(super) fn command_arguments(table: &Table, count: usize, budget: &Budget) ->
     for index in 1..=count {
         let argument = match table.raw_get(index)? {
             Value::String(string) => string.as_bytes().to_vec(),
+            Value::Integer(number) if number.unsigned_abs() < 1 << 53 => itoa::Buffer::new().format(number).as_bytes().to_vec(),
             other if let Some(number) = number_of(&other) => format_score(number).into_bytes(),
             _ => return Ok(None),
         };

@@ -1,15 +1,22 @@
 //! Lua scripts: `EVAL`, `EVALSHA` and `SCRIPT`.
 
+mod bits;
 mod budget;
 mod cache;
 mod convert;
 mod interpreter;
-mod json;
+mod json_decoder;
+mod json_encoder;
+mod message_pack;
 mod pattern;
+mod read_ahead;
+mod sandbox;
+mod structs;
 
 use bytes::Bytes;
 
 pub use cache::ScriptCache;
+pub(crate) use interpreter::RunningScript;
 pub use interpreter::{Interpreter, InterpreterError};
 
 use self::cache::digest_of;
@@ -64,7 +71,7 @@ fn load(batch: &Batch<'_>, source: &[u8]) -> Result<(String, Bytes)> {
         return Err(format!("ERR script exceeds the limit of {} bytes", batch.limits.script_bytes).into());
     }
     let digest = digest_of(source);
-    batch.interpreter.compile(&digest, split_shebang(source)?.0, batch.limits)?;
+    batch.interpreter.check_syntax(&digest, split_shebang(source)?.0, batch.limits)?;
     let source = batch.interpreter.cache().insert(&digest, source);
     Ok((digest, source))
 }

@@ -4,12 +4,20 @@
 ---@field null lightuserdata
 ---@field sha1hex fun(text: string): string
 ---@field caught fun(raised: any): any Raises the error again if the script has been stopped.
----@field json_encode fun(value: any): string
----@field json_decode fun(text: string): any
+---@field spend fun() Counts some instructions.
 ---@field find fun(text: string, pattern: string, offset: integer, plain: boolean): integer?, integer, ...
+---@field bit table<string, function>
+---@field json_encode fun(value: any, ...): string
+---@field json_decode fun(text: string, depth_max: integer, is_lenient: boolean): any
+---@field message_pack fun(values: any[], count: integer): string
+---@field message_unpack fun(data: string, limit: integer, offset: integer): any[], integer, integer
+---@field struct_pack fun(format: string, values: any[]): string
+---@field struct_unpack fun(format: string, data: string, start: integer?): any[], integer
+---@field struct_size fun(format: string): integer
 
----@type Host
-local host = ...
+---@type Host, table
+local host, libraries = ...
+local create, resume, status, yield = coroutine.create, coroutine.resume, coroutine.status, coroutine.yield
 local concat, insert, remove, sort = table.concat, table.insert, table.remove, table.sort
 local rep, sub, floor = string.rep, string.sub, math.floor
 
@@ -18,8 +26,10 @@ local INDEX_MAX = 2 ^ 24
 local RANDOM_MODULUS = 2 ^ 31 - 1
 
 -- The state of the running script.
----@type fun(arguments: any[], count: integer, resp3: boolean): any
+---@type fun(arguments: any[], count: integer, resp3: boolean): any, boolean
 local run_command
+---@type thread?, string
+local running, running_digest
 local resp3 = false
 local random_state = 1
 
@@ -171,6 +181,32 @@ local function error_text(value)
     return type(text) == "string" and text or nil
 end
 
+---@param inner thread
+---@param succeeded boolean
+---@param ... any
+---@return boolean, ...
+local function pass_on_yields(inner, succeeded, ...)
+    if status(inner) == "suspended" then
+        yield()
+        return pass_on_yields(inner, resume(inner))
+    end
+    return succeeded, ...
+end
+
+--- Like `pcall`, in which Lua 5.1 cannot yield.
+---@param body any
+---@param ... any
+---@return boolean, ...
+local function protected_call(body, ...)
+    -- Each coroutine counts its own instructions, and a short one never reports them.
+    host.spend()
+    local is_lua_function, inner = pcall(create, body)
+    if not is_lua_function then
+        return pcall(body, ...)
+    end
+    return pass_on_yields(inner, resume(inner, ...))
+end
+
 ---@param succeeded boolean
 ---@param ... any
 ---@return boolean, ...
@@ -191,7 +227,7 @@ local function after_xpcall(handler, succeeded, ...)
     if succeeded then
         return true, ...
     end
-    return false, (select(2, after_pcall(pcall(handler, host.caught((...))))))
+    return false, (select(2, after_pcall(protected_call(handler, host.caught((...))))))
 end
 
 -- Libraries -----------------------------------------------------------------------------------------------------------------------
@@ -237,13 +273,18 @@ end
 ---@param ... string|number
 ---@return any
 local function redis_pcall(...)
-    return run_command({ ... }, select("#", ...), resp3)
+    local reply, must_wait = run_command({ ... }, select("#", ...), resp3)
+    if must_wait then
+        yield()
+        return redis_pcall(...)
+    end
+    return reply
 end
 
 ---@param ... string|number
 ---@return any
 local function redis_call(...)
-    local reply = run_command({ ... }, select("#", ...), resp3)
+    local reply = redis_pcall(...)
     if error_text(reply) then
         error(reply)
     end
@@ -298,11 +339,14 @@ local tables = {
 }
 
 local redis = {
-    call = redis_call, pcall = redis_pcall, error_reply = error_reply, setresp = setresp, sha1hex = host.sha1hex,
+    call = redis_call, pcall = redis_pcall, error_reply = error_reply, setresp = setresp,
+    sha1hex = function(text) return host.sha1hex(text or error({ err = "ERR wrong number of arguments" })) end,
     status_reply = function(text) return { ok = to_text(text) } end,
     -- Effects are always what is replicated, and scripts cannot write to the log.
     replicate_commands = function() return true end,
+    set_repl = function() end,
     log = function() end,
+    REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
     LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3, REDIS_VERSION = "7.0.0", REDIS_VERSION_NUM = 0x70000,
 }
 
@@ -310,11 +354,16 @@ local globals = {
     _VERSION = _VERSION, assert = assert, error = error, getmetatable = getmetatable, ipairs = ipairs, next = next, pairs = pairs,
     rawequal = rawequal, rawget = rawget, rawset = rawset, select = select, setmetatable = setmetatable, tonumber = tonumber,
     tostring = tostring, type = type,
-    pcall = function(...) return after_pcall(pcall(...)) end,
-    xpcall = function(body, handler) return after_xpcall(handler, pcall(body)) end,
-    unpack = function(list, first, last) return unpack(list, to_index(first or 1), to_index(last or #list)) end,
+    pcall = function(...) return after_pcall(protected_call(...)) end,
+    xpcall = function(body, handler) return after_xpcall(handler, protected_call(body)) end,
+    unpack = function(list, first, last)
+        -- Arguments count against the limit of 8,000 results.
+        if first == nil and last == nil then return unpack(list) end
+        return unpack(list, to_index(first or 1), to_index(last or #list))
+    end,
     string = read_only(strings), table = read_only(tables), math = read_only(numbers), redis = read_only(redis),
-    cjson = read_only({ encode = host.json_encode, decode = host.json_decode, null = host.null }),
+    bit = read_only(libraries.bit), cjson = read_only(libraries.cjson), cmsgpack = read_only(libraries.cmsgpack),
+    struct = read_only(libraries.struct),
 }
 setmetatable(globals, {
     __index = function(_, name) error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2) end,
@@ -326,23 +375,37 @@ local environment_metatable = {
     __metatable = false,
 }
 
---- Returns the script's result or error, and whether the script switched to RESP3.
 ---@param script function
 ---@param digest string
 ---@param keys string[]
 ---@param values string[]
 ---@param seed integer
----@param command_runner fun(arguments: any[], count: integer, resp3: boolean): any
----@return any, boolean
-return function(script, digest, keys, values, seed, command_runner)
-    run_command, resp3 = command_runner, false
+local function prepare(script, digest, keys, values, seed)
+    resp3 = false
     seed_random(seed)
+    libraries.reset()
     local environment = { KEYS = keys, ARGV = values }
     environment._G = environment
-    local succeeded, result = pcall(setfenv(script, setmetatable(environment, environment_metatable)))
+    running = create(setfenv(script, setmetatable(environment, environment_metatable)))
+    running_digest = digest
+end
+
+--- Returns whether the script has yielded. If not, also its result or error, and whether it has switched to RESP3.
+---@param command_runner fun(arguments: any[], count: integer, resp3: boolean): any, boolean
+---@return boolean, any, boolean?
+local function resume_script(command_runner)
+    run_command = command_runner
+    local script = assert(running)
+    local succeeded, result = resume(script)
+    if status(script) == "suspended" then
+        return true
+    end
+    running = nil
     if not succeeded then
         local raised = host.caught(result)
-        result = { err = (error_text(raised) or ("ERR " .. tostring(raised))) .. " script: " .. digest }
+        result = { err = (error_text(raised) or ("ERR " .. tostring(raised))) .. " script: " .. running_digest }
     end
-    return result, resp3
+    return false, result, resp3
 end
+
+return prepare, resume_script

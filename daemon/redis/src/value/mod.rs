@@ -1,6 +1,7 @@
 //! The values of keys.
 
 mod collections;
+mod list;
 mod ranked_list;
 mod table;
 
@@ -10,6 +11,7 @@ use bytes::Bytes;
 
 pub(crate) use collections::Field;
 pub use collections::{Hash, Set, SortedSet};
+pub use list::List;
 pub(crate) use table::Table;
 
 /// A key's value and expiry.
@@ -40,6 +42,8 @@ pub enum Value {
     Set(Arc<Set>),
     /// Members ordered by score.
     SortedSet(Arc<SortedSet>),
+    /// A sequence.
+    List(Arc<List>),
 }
 
 /// What `TYPE` reports.
@@ -54,6 +58,8 @@ pub enum ValueType {
     Set,
     /// `zset`
     SortedSet,
+    /// `list`
+    List,
 }
 
 impl ValueType {
@@ -64,6 +70,7 @@ impl ValueType {
             Self::Hash => "hash",
             Self::Set => "set",
             Self::SortedSet => "zset",
+            Self::List => "list",
         }
     }
 }
@@ -76,6 +83,7 @@ impl Value {
             Self::Hash(_) => ValueType::Hash,
             Self::Set(_) => ValueType::Set,
             Self::SortedSet(_) => ValueType::SortedSet,
+            Self::List(_) => ValueType::List,
         }
     }
 
@@ -86,6 +94,7 @@ impl Value {
             Self::Hash(hash) => hash.len(),
             Self::Set(set) => set.len(),
             Self::SortedSet(set) => set.len(),
+            Self::List(list) => list.elements().len(),
         }
     }
 
@@ -95,6 +104,7 @@ impl Value {
             Self::Hash(hash) => hash.payload_bytes(),
             Self::Set(set) => set.table().name_bytes(),
             Self::SortedSet(set) => set.table().name_bytes() + set.len() * size_of::<f64>(),
+            Self::List(list) => list.payload_bytes(),
         }
     }
 }

@@ -1,10 +1,13 @@
 //! Limits and isolation of scripts.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isochrone_redis::{Interpreter, ScriptCache};
+use bytes::Bytes;
+use isochrone_redis::internal::BatchProgress;
+use isochrone_redis::{Batch, Entry, Interpreter, Keyspace, NotLoaded, Reply, ScanPage, ScriptCache};
 
 use crate::support::{Database, eval, words};
 
@@ -100,7 +103,7 @@ fn input_that_would_hang_or_crash_the_lua_library_gets_an_error() {
         ("local function deep() return ('a'):gsub('a', deep) end return deep()", "stack overflow"),
         ("local function deep() redis.call('ping') assert(pcall(deep)) end deep()", "stack overflow"),
         (&format!("return {}", "{".repeat(100_000)), "too many syntax levels"),
-        ("return cjson.decode(string.rep('[', 100000))", "recursion limit"),
+        ("return cjson.decode(string.rep('[', 100000))", "too many nested data structures"),
         ("local cycle = {} cycle[1] = cycle return cjson.encode(cycle)", "excessive nesting"),
         ("local cycle = {} cycle[1] = cycle return cycle", "reached lua stack limit"),
         ("\x1bLuaQ\0", "Error compiling script"),
@@ -148,6 +151,58 @@ fn a_script_that_needs_an_unloaded_key_cannot_catch_that_and_runs_again_from_the
     assert_eq!(database.text(eval(script, &[])), "$1 7");
     assert_eq!(database.last_outcome.messages, [("channel".into(), "once".into())]);
     assert_eq!(database.call("get runs"), "$1 1");
+}
+
+/// Runs a script in a batch that can wait for keys. Returns its reply, and how often it began.
+fn run_suspended(script: &str) -> (Reply, usize) {
+    #[derive(Default)]
+    struct LazyKeys {
+        loaded: BTreeMap<Vec<u8>, Option<Entry>>,
+        wanted: Vec<u8>,
+        starts: Cell<usize>,
+    }
+    impl Keyspace for LazyKeys {
+        fn entry(&mut self, key: &[u8]) -> Result<&mut Option<Entry>, NotLoaded> {
+            self.wanted = key.to_vec();
+            self.loaded.get_mut(key).ok_or(NotLoaded)
+        }
+        fn scan(&mut self, _: &[u8], _: u64, _: usize, _: i64) -> Result<ScanPage, NotLoaded> {
+            Ok(ScanPage::default())
+        }
+        fn key_count(&mut self, _: i64) -> Result<u64, NotLoaded> {
+            Ok(0)
+        }
+        fn random_key(&mut self, _: u64, _: i64) -> Result<Option<Bytes>, NotLoaded> {
+            Ok(None)
+        }
+        fn subscriber_count(&self, _: &[u8]) -> usize {
+            self.starts.replace(self.starts.get() + 1)
+        }
+    }
+    let script = format!("redis.call('publish', 'started', '') {script}");
+    let mut keys = LazyKeys::default();
+    let mut progress = BatchProgress::new(0);
+    loop {
+        // It continues in another interpreter, as it does on another thread.
+        let database = Database::new();
+        let mut batch = Batch::resume(&mut keys, &database.interpreter, &database.limits, 0, progress);
+        let reply = batch.run(&[b"eval", script.as_bytes(), b"0"]);
+        progress = batch.suspend();
+        match reply {
+            Ok(reply) => return (reply, keys.starts.get()),
+            Err(NotLoaded) => keys.loaded.insert(keys.wanted.clone(), None),
+        };
+    }
+}
+
+#[test]
+fn a_script_waits_for_its_keys_and_runs_once() {
+    let sum = "local sum = 0 for i = 1, 20 do sum = sum + redis.call('incrby', 'key' .. i % 10, i) end return sum";
+    assert_eq!(run_suspended(sum), (Reply::Integer(265), 1));
+    assert_eq!(run_suspended(&format!("return select(2, pcall(function() {sum} end))")), (Reply::Integer(265), 1));
+    // Lua cannot wait in an iterator, so the script starts again there.
+    let iterator = "for count in function() return redis.call('incr', 'count') end do return count end";
+    assert_eq!(run_suspended(iterator), (Reply::Integer(1), 2));
 }
 
 #[test]

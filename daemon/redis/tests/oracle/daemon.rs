@@ -67,6 +67,7 @@ fn compare_databases(cluster: &Cluster, steps: usize) {
         let protocol = PROTOCOLS[seed as usize % 2];
         let mut pair = Pair::new(protocol);
         pair.daemon = Some(cluster.connect(database, protocol));
+        pair.is_strong = database == 2;
         println!("database {database}");
         assert!(compare_generated(&mut pair, seed * 3 + u64::from(database), steps).len() > 70);
     }

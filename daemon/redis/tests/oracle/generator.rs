@@ -39,9 +39,14 @@ pub(crate) const TEMPLATES: &str = "
     zrangestore ZSET ZSET BOUND BOUND byscore [rev|limit,I,I]; zremrangebylex lex LEX LEX; zremrangebyrank ZSET I I;
     zremrangebyscore ZSET BOUND BOUND; zdiff 2 ZSET ZSET [withscores]; zdiffstore ZSET 2 ZSET SET; zintercard 2 ZSET ZSET [limit,I];
     zinter 2 ZSET ZSET [weights,SCORE,SCORE|aggregate,AGG] withscores; zinterstore ZSET 2 ZSET SET [weights,SCORE,SCORE|aggregate,AGG];
-    zunion 3 ZSET ZSET SET [weights,SCORE,SCORE,SCORE|aggregate,AGG] [withscores]; zunionstore ZSET 2 ZSET ZSET [aggregate,AGG]";
+    zunion 3 ZSET ZSET SET [weights,SCORE,SCORE,SCORE|aggregate,AGG] [withscores]; zunionstore ZSET 2 ZSET ZSET [aggregate,AGG];
+    lpush LIST M M [M]; rpush LIST M M [M]; rpush LIST M M M M; lpushx LIST M [M]; rpushx LIST M [M]; lpop LIST [I]; rpop LIST [I];
+    llen LIST; lindex LIST I; lrange LIST I I; lset LIST I M; linsert LIST before M M; linsert LIST after M M; lrem LIST I M;
+    ltrim LIST I I; lpos LIST M [rank,I|count,I|maxlen,I]; lmove LIST LIST END END; rpoplpush LIST LIST; lmpop 2 LIST LIST END [count,I];
+    blpop LIST [LIST] WAIT; brpop LIST [LIST] WAIT; blmove LIST LIST END END WAIT; brpoplpush LIST LIST WAIT;
+    blmpop WAIT 2 LIST LIST END [count,I]; bzpopmin ZSET [ZSET] WAIT; bzpopmax ZSET WAIT; bzmpop WAIT 1 ZSET min [count,I]";
 
-pub(crate) const KEYS: [&[u8]; 10] = [b"s1", b"s\xff\x00\r\n", b"h1", b"h2", b"set1", b"set2", b"set3", b"z1", b"z2", b""];
+pub(crate) const KEYS: [&[u8]; 12] = [b"s1", b"s\xff\x00\r\n", b"h1", b"h2", b"set1", b"set2", b"set3", b"z1", b"z2", b"l1", b"l2", b""];
 const MEMBERS: &[&[u8]] = &[b"a", b"b", b"c", b"ab", b"B", b"1", b"-7", b"10", b"", b"\xff\x00", b"a]"];
 const FLOATS: &str =
     "0.1 0.2 -1.5 3 1e3 .5 5. +2 1e17 4e18 5e18 1e-7 1.5e-17 123456789.123456789 1e30 1e308 4.9e-324 inf -inf 1e400 1e-400 1e5000 nan";
@@ -92,11 +97,14 @@ fn expand(token: &str, random: &mut StdRng) -> Vec<u8> {
     let pick = |choices: &[&[u8]], random: &mut StdRng| choices.choose(random).expect("a choice").to_vec();
     let number = |number: i64| number.to_string().into_bytes();
     match token {
-        "STR" | "HASH" | "SET" | "ZSET" if random.random_ratio(1, 25) => expand("K", random),
+        "STR" | "HASH" | "SET" | "ZSET" | "LIST" if random.random_ratio(1, 25) => expand("K", random),
         "STR" => pick(&KEYS[0..2], random),
         "HASH" => pick(&KEYS[2..4], random),
         "SET" => pick(&KEYS[4..7], random),
         "ZSET" => pick(&KEYS[7..9], random),
+        "LIST" => pick(&KEYS[9..11], random),
+        "END" => one_of("left RIGHT", random),
+        "WAIT" => one_of("0 1 0.5 0.5 -1 x", random),
         "K" => pick(&KEYS, random),
         "M" | "V" => pick(MEMBERS, random),
         "I" => number(random.random_range(-5..7)),

@@ -40,11 +40,15 @@ fn is_known_difference(pair: &Pair, command: &Words) -> bool {
     };
     let arguments: Vec<_> = command[if command[0] == b"eval" { 3 } else { 0 }..].iter().map(Vec::as_slice).collect();
     let has_unsupported_key = Command::resolve(&arguments).is_ok_and(|call| call.keys(&arguments).any(|key| !pair.supports(key)));
+    let lacks_lists = pair.daemon.is_some() && !pair.is_strong && Command::named(name.as_bytes()).is_some_and(Command::needs_strong_keys);
     // Ranges by name are defined only if all scores are equal.
     ((name.contains("lex") || has("bylex")) && command.iter().any(has_different_scores))
         // The limit on values is lower, and its message names it.
         || (name == "setrange" && has("9223372036854775807"))
         || has_unsupported_key
+        || lacks_lists
+        // Redis calls a timeout that overflows negative.
+        || (name.starts_with('b') && (has("9223372036854775807") || has("99999999999999999999")))
         // A daemon stores deadlines in microseconds, which ends in the year 586,524.
         || (pair.daemon.is_some() && (name == "pexpireat" || has("pxat")) && has("9223372036854775807"))
         // Pages and cursors are opaque.
@@ -69,6 +73,12 @@ fn compare_generated(pair: &mut Pair, seed: u64, steps: usize) -> BTreeSet<Strin
             commands.rotate_left(1);
         }
         commands.retain(|command| !is_known_difference(pair, command));
+        // Outside a transaction it would wait.
+        if let [only] = &commands[..]
+            && Command::named(&only[0]).is_some_and(|command| command.name().starts_with('b') && command.accepts(only.len()))
+        {
+            commands.insert(0, words("ping"));
+        }
         let Some(last) = commands.last() else { continue };
         if pair.compare(&commands) {
             succeeded.insert(name_of(last));
@@ -90,7 +100,7 @@ fn generated_commands_get_the_same_replies_alone_in_transactions_and_in_scripts(
     let compare = |seed| compare_generated(&mut Pair::new(PROTOCOLS[seed as usize % 2]), seed, 30_000);
     let succeeded: BTreeSet<String> = seeds().flat_map(compare).collect();
     let untested = Command::all().iter().map(Command::name).filter(|name| !succeeded.contains(*name));
-    assert_eq!(untested.collect::<Vec<_>>(), ["eval", "eval_ro", "evalsha", "evalsha_ro", "script"], "scripts.rs tests these");
+    assert_eq!(untested.collect::<Vec<_>>(), ["eval", "eval_ro", "evalsha", "evalsha_ro", "memory", "script"], "other tests cover these");
 }
 
 #[test]

@@ -14,6 +14,8 @@ pub(crate) struct Pair {
     pub(crate) database: Database,
     /// A daemon that must give the same replies as well.
     pub(crate) daemon: Option<Connection>,
+    /// Whether the daemon's database is strong, and so has lists.
+    pub(crate) is_strong: bool,
     redis: Connection,
     _server: Redis,
     protocol: Protocol,
@@ -24,7 +26,15 @@ pub(crate) struct Pair {
 impl Pair {
     pub(crate) fn new(protocol: Protocol) -> Self {
         let server = Redis::start();
-        Self { database: Database::new(), daemon: None, redis: server.connect(protocol), _server: server, protocol, context: String::new() }
+        Self {
+            database: Database::new(),
+            daemon: None,
+            is_strong: false,
+            redis: server.connect(protocol),
+            _server: server,
+            protocol,
+            context: String::new(),
+        }
     }
 
     /// Runs one command, or several in `MULTI`. Returns whether the last one succeeded.
@@ -50,6 +60,7 @@ impl Pair {
             Some(Value::Hash(_)) => "hgetall",
             Some(Value::Set(_)) => "smembers",
             Some(Value::SortedSet(_)) => "zrange 0 -1 withscores",
+            Some(Value::List(_)) => "lrange 0 -1",
             _ => "get",
         };
         for mut command in [words(read), words("pexpiretime")] {

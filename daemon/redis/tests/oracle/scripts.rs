@@ -72,6 +72,22 @@ return {pcall(function() return #cjson.encode({[20] = 1}) end) and 1 or 0, pcall
 local v = cjson.decode(' {"a": [1, -2.5e1, "\\u00e9\\ud83d\\ude00", null, false], "b": {}} ') return {v.a, #v.a, v.a[4] == cjson.null}
 return cjson.encode(cjson.decode('[0.1, 12345678901234567890, 1e-3, {"k": null}]'))
 return {pcall(cjson.decode, '{') and 1 or 0, pcall(cjson.decode, '1 2') and 1 or 0, pcall(cjson.decode, '') and 1 or 0}
+return {tostring(cjson.decode('0x10')), tostring(cjson.decode('1e400')), tostring(cjson.decode('-nan') ~= 0), tostring(cjson.decode('01'))}
+return {pcall(cjson.decode, '{"a" 1}') and 1 or 0, pcall(cjson.decode, '[1,]') and 1 or 0, pcall(cjson.decode, '"\\q"') and 1 or 0}
+return {cjson.decode('"\255\\u0000"'), cjson.encode(2^53), cjson.encode(0.1 + 0.2), cjson.encode(-0)}
+cjson.encode_number_precision(3) local text = cjson.encode(1 / 3) cjson.encode_number_precision(14) return text
+cjson.encode_sparse_array(true) local text = cjson.encode({[20] = 1}) cjson.encode_sparse_array(false) return text
+cjson.decode_max_depth(2) local ok = pcall(cjson.decode, '[[[1]]]') cjson.decode_max_depth(1000) return tostring(ok)
+return {bit.band(0xff0, 0x0ff), bit.bor(1, 2, 4), bit.bxor(5, -1), bit.bnot(0), bit.tobit(2^32 + 5), bit.tobit(2.5), bit.tobit('7')}
+return {bit.lshift(1, 31), bit.rshift(-1, 28), bit.arshift(-256, 4), bit.rol(0x12345678, 12), bit.ror(1, 1), bit.bswap(0x01020304)}
+return {bit.tohex(255), bit.tohex(-1, -4), bit.tohex(0x1234, 2), (pcall(bit.band, 'x')) and 1 or 0}
+return {struct.pack('>I2i4', 258, -2), struct.pack('<!4bid', 1, 2, 1.5), struct.pack('sc3Bc0', 'ab', 'xyz', 2, 'hi'), struct.size('!8bd')}
+return {{struct.unpack('>hH', '\255\254\255\254')}, {struct.unpack('Bc0s', '\2hiyo\0')}, {struct.unpack('<f', struct.pack('<f', 8))}}
+return {(pcall(struct.unpack, 'i4', 'a')) and 1 or 0, (pcall(struct.pack, 'q', 1)) and 1 or 0, (pcall(struct.size, 's')) and 1 or 0}
+return {cmsgpack.pack(1, -1, 200, -200, 70000, 2^40, -2^40), cmsgpack.pack(0.5, 0.1, 1 / 0), cmsgpack.pack('a', string.rep('b', 40), true, nil)}
+return {cmsgpack.pack({1, {2}, {}}), cmsgpack.pack({a = 1}), cmsgpack.pack({[2] = 1})}
+return {cmsgpack.unpack(cmsgpack.pack({1, 'a', {2}}, 7, 2^53))}
+return {{cmsgpack.unpack_one(cmsgpack.pack(1, 2))}, {cmsgpack.unpack_limit(cmsgpack.pack(1, 2, 3), 2, 1)}, (pcall(cmsgpack.unpack, '\146\1')) and 1 or 0}
 "#;
 
 #[test]

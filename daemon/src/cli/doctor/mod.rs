@@ -83,6 +83,7 @@ fn run_checks(examined: &ExaminedCluster, now: WallMicros) -> Vec<CheckOutcome> 
         cluster::seeds(examined),
         cluster::certificates(examined, now),
         cluster::site_certificates(examined),
+        cluster::redis_commands(examined),
         renewal::check(examined),
         network::clocks(examined),
         network::ports(examined),

@@ -10,6 +10,7 @@ fn findings(changes: &[(&str, Value)]) -> Vec<String> {
         let mut report: Value = serde_json::from_str(include_str!("../../survey/messages.json")).expect("JSON");
         report["links"] = json!(others.map(|node| json!({ "node": node, "state": "healthy", "loss_permille": 0, "clock_offset_ms": 0 })));
         report["certificate_problems"] = json!([]);
+        report["refused_commands"] = json!([]);
         report
     };
     let mut all = json!({ "a": report(["b", "c"]), "b": report(["a", "c"]), "c": report(["a", "b"]) });
@@ -35,6 +36,7 @@ fn each_fault_is_found_once_and_none_in_a_healthy_cluster() {
         ("/b/is_renewal_overdue", json!(true), "Problem renewal b"),
         ("/b/lacks_seeds", json!(true), "Warning seeds b: `peer.join` is empty"),
         ("/b/certificate_problems", json!([{ "is_outage": true, "description": "none for a.test" }]), "Problem https b: none for a.test"),
+        ("/b/refused_commands", json!([{ "name": "xadd", "calls": 3 }]), "Warning redis b: calls of XADD since the daemon started: 3"),
         ("/b/level", json!("warn"), "Warning daemons b"),
         ("/a/certificates/0/due", json!(0), "Warning certificates a"),
         ("/a/certificates/0", json!({ "ends": 1 }), "Problem certificates a"),

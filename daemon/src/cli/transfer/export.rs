@@ -141,7 +141,8 @@ fn listed(kind: Kind, line: &[u8]) -> Result<ListedKey, CommandFailure> {
         (None, Some(key)) => key.into_bytes(),
         (None, None) => return Err(invalid("it has no key".to_owned())),
     };
-    let key = Key::new(key).map_err(|error| invalid(error.to_string()))?;
+    // A long key cannot be fetched, and is reported as a failure.
+    let key = Key::long(&key).map_err(|error| invalid(error.to_string()))?;
     Ok(ListedKey { kind, key, bytes: line.bytes, ttl: line.expires_in_ms.map(Duration::from_millis) })
 }
 

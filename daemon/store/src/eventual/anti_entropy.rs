@@ -87,6 +87,7 @@ impl Store {
         let start = [first.as_slice(), after.unwrap_or_default()].concat();
         self.shared.read(|layers| {
             let mut page = BucketPage::default();
+            let mut key_bytes = 0;
             let range = (Bound::Excluded(start.as_slice()), Bound::Excluded(end.as_slice()));
             for row in layers.range(RowTable::Records, range).map_err(|error| self.disk_error(&error))? {
                 let (row, sealed) = row.map_err(|error| self.disk_error(&error))?;
@@ -95,7 +96,8 @@ impl Store {
                     continue;
                 }
                 page.items.extend(self.item(layers.view(None), key, row.value(), sealed.value())?);
-                if page.items.len() >= limit {
+                key_bytes += name.len();
+                if page.items.len() >= limit || key_bytes > crate::internal::PAGE_KEY_BYTES_MAX {
                     page.next = Some(Bytes::copy_from_slice(name));
                     return Ok(page);
                 }

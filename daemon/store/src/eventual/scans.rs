@@ -39,7 +39,9 @@ impl Store {
         want: &dyn Fn(&Key) -> bool,
     ) -> Result<Listing, ReadError> {
         let mut after = after.filter(|after| *after >= prefix).map(<[u8]>::to_vec);
-        let (mut listing, mut examined) = (Listing::default(), 0);
+        let mut listing = Listing::default();
+        let mut examined = 0;
+        let mut key_bytes = 0;
         loop {
             let count = limit.max(examined).clamp(NAMES_AT_ONCE_MIN, NAMES_AT_ONCE);
             let names = self.names(ns, kind, prefix, after.as_deref(), count)?;
@@ -48,9 +50,10 @@ impl Store {
             for (key, slot) in names {
                 examined += 1;
                 if want(&key) {
+                    key_bytes += key.as_bytes().len();
                     listing.items.extend(self.listed(slot, (ns, kind), &key)?);
                 }
-                if listing.items.len() >= limit || examined >= LIST_EXAMINED_MAX {
+                if listing.items.len() >= limit || examined >= LIST_EXAMINED_MAX || key_bytes > crate::internal::PAGE_KEY_BYTES_MAX {
                     listing.next = Some(key);
                     return Ok(listing);
                 }
@@ -212,7 +215,7 @@ fn parse_operation(sequence: u64, sealed: &[u8]) -> Option<Logged> {
         slot: stored.slot,
         ns: Namespace::new(stored.ns).ok()?,
         kind: stored.kind,
-        key: Key::from_slice(stored.key).ok()?,
+        key: Key::long(stored.key).ok()?,
         version: stored.version,
         delta: stored.delta.and_then(|bytes| postcard::from_bytes(bytes).ok()),
         request: stored.request.and_then(|key| RequestKey::new(Bytes::copy_from_slice(key)).ok()),

@@ -305,8 +305,7 @@ impl Store {
     pub(crate) fn corrupt_record(&self, ns: &Namespace, kind: Kind, key: &[u8]) -> ReadError {
         self.shared.meters.corrupt.add(1);
         tracing::error!(%ns, %kind, key = %key.escape_ascii(), "a record fails its checksum");
-        Key::from_slice(key)
-            .map_or_else(|_| ReadError::CorruptValue(format!("{ns}/")), |key| ReadError::Corrupt { ns: ns.clone(), kind, key })
+        Key::long(key).map_or_else(|_| ReadError::CorruptValue(format!("{ns}/")), |key| ReadError::Corrupt { ns: ns.clone(), kind, key })
     }
 
     fn corrupt_value(&self, what: &str) -> ReadError {

@@ -45,7 +45,7 @@ impl StrongStore {
     ) -> Result<StrongListing, ReadError> {
         let request = ListingRequest { ns, prefix, after, limit: limit.max(1), slot_filter };
         let least = after.unwrap_or_default().max(prefix).max(&[0]);
-        let Ok(key) = Key::new(least[..least.len().min(Key::BYTES_MAX)].to_vec()) else {
+        let Ok(key) = Key::long(&least[..least.len().min(Key::LONG_BYTES_MAX)]) else {
             return Ok(StrongListing { items: Vec::new(), next: None });
         };
         let range = NameRange {

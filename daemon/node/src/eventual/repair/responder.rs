@@ -7,6 +7,7 @@ use bytes::Bytes;
 use isochrone_gossip::PeerBytes;
 use isochrone_ident::{Hlc, NodeId, Slot, lock};
 use isochrone_replica::{GROUPS, Marks, Roots, SlotDigest, Sums};
+use isochrone_store::internal::PAGE_KEY_BYTES_MAX;
 
 use super::count_bytes;
 use super::messages::{CompareQuery, CompareRequest, CompareResponse, ITEMS_MAX, ItemPage, PARTS_MAX, ROOTS_MAX};
@@ -92,14 +93,17 @@ impl AntiEntropy {
         wanted: Vec<(Slot, Vec<u8>)>,
         mut after: Option<Bytes>,
     ) -> Result<Vec<ItemPage>, ExchangeError> {
-        let (mut pages, mut left) = (Vec::new(), ITEMS_MAX);
+        let mut pages = Vec::new();
+        let mut left = ITEMS_MAX;
+        let mut key_bytes = 0;
         for (slot, buckets) in wanted.into_iter().take(PARTS_MAX) {
             let after = after.take();
             let page = self.store.scan_buckets(slot, &buckets, |ns| scope.includes(slot, ns), after.as_deref(), left)?;
             left = left.saturating_sub(page.items.len());
+            key_bytes += page.items.iter().map(|item| item.name.len()).sum::<usize>();
             let is_partial = page.next.is_some();
             pages.push(ItemPage { items: page.items, next: page.next });
-            if is_partial || left == 0 {
+            if is_partial || left == 0 || key_bytes > PAGE_KEY_BYTES_MAX {
                 break;
             }
         }
@@ -114,6 +118,7 @@ impl AntiEntropy {
         let promised = if self.local.options.has_planted_bug(Mutation::PullSettled) { Hlc::ZERO } else { promised };
         let all: Vec<u8> = (0..=u8::MAX).collect();
         let (mut items, mut looked_at) = (Vec::new(), 0);
+        let mut key_bytes = 0;
         let first = after.as_ref().map(|(slot, _)| *slot);
         let mut name = after.map(|(_, name)| name);
         for slot in Slot::all().filter(|slot| first.is_none_or(|first| *slot >= first)) {
@@ -122,17 +127,18 @@ impl AntiEntropy {
                 let page =
                     self.store.scan_buckets(slot, &all, |ns| scope.is_needed_but_incomplete(slot, ns), place.as_deref(), ITEMS_MAX)?;
                 looked_at += page.items.len();
+                key_bytes += page.items.iter().map(|item| item.name.len()).sum::<usize>();
                 items.extend(page.items.into_iter().filter(|item| item.version.hlc > promised));
                 place = page.next;
                 match &place {
-                    Some(next) if items.len() >= ITEMS_MAX || looked_at >= SCANNED_ROWS_MAX => {
+                    Some(next) if items.len() >= ITEMS_MAX || looked_at >= SCANNED_ROWS_MAX || key_bytes > PAGE_KEY_BYTES_MAX => {
                         return Ok(CompareResponse::Undelivered(items, Some((slot, next.clone()))));
                     }
                     Some(_) => {}
                     None => break,
                 }
             }
-            if items.len() >= ITEMS_MAX || looked_at >= SCANNED_ROWS_MAX {
+            if items.len() >= ITEMS_MAX || looked_at >= SCANNED_ROWS_MAX || key_bytes > PAGE_KEY_BYTES_MAX {
                 return Ok(CompareResponse::Undelivered(items, next_slot(slot)));
             }
         }

@@ -63,6 +63,10 @@ impl ListingCursors {
     }
 
     fn keep(&self, cursor: ListingCursor) {
+        let keys = cursor.heads.iter().filter_map(|head| head.key.as_ref());
+        if keys.map(|key| key.as_bytes().len()).sum::<usize>() > crate::internal::PAGE_KEY_BYTES_MAX {
+            return;
+        }
         let mut cursors = lock(&self.oldest_first);
         if cursors.len() == CURSORS_MAX {
             cursors.pop_front();
@@ -118,7 +122,7 @@ impl Cache {
         let is_adjacent = head.generation == generation && (next >= entries.len() || entries.name_at(next) >= from);
         let position = if is_adjacent { next } else { entries.partition_point(|name| name < from) };
         let name = (position < entries.len()).then(|| entries.name_at(position));
-        let key = name.and_then(|name| Key::from_slice(name.key_in(ns, kind)?).ok());
+        let key = name.and_then(|name| Key::long(name.key_in(ns, kind)?).ok());
         SlotHead { key, position, generation }
     }
 }

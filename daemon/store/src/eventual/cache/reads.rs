@@ -9,7 +9,7 @@ use isochrone_replica::{Causes, Entry, Record};
 
 use super::Cache;
 use super::block::{EntryHead, FlushedValue};
-use super::entries::{EntryFlags, FlushedEntry, SlotEntries, Ticket, second_of};
+use super::entries::{EntryFlags, FlushedEntry, NEVER, SlotEntries, Ticket, second_of};
 use super::touch::Touch;
 use crate::eventual::cached_read::{PREFETCH_KEYS, PrefetchList, touch};
 use crate::eventual::memory::{BorrowedName, CacheMiss, CopyArena};
@@ -152,7 +152,7 @@ impl Cache {
     }
 
     /// Counts a slot's values in `ns` that exist at `now`, in whole milliseconds. It reads only the objects that a flush has cut.
-    pub(crate) fn count_values(&self, slot: Slot, ns: &Namespace, now: WallMicros, flush: Option<Version>) -> u64 {
+    pub(crate) fn count_values(&self, slot: Slot, ns: &Namespace, now: WallMicros, flush: Option<Version>, only_expiring: bool) -> u64 {
         let Some(mut entries) = self.lock_if_used(slot) else { return 0 };
         let mut ranges = entries.key_spaces().into_iter();
         let Some(range) = ranges.find(|range| entries.name_at(range.start).key_in(ns, Kind::Value).is_some()) else { return 0 };
@@ -162,6 +162,7 @@ impl Cache {
         for position in range {
             let state = entries.states()[position];
             let exists = match flush {
+                _ if only_expiring && state.deadline == NEVER => false,
                 _ if state.flags.has(EntryFlags::DELETED) || state.flags.has(EntryFlags::DAMAGED) => false,
                 Some(flush) if entries.version_at(position) < flush => false,
                 // The flush may have removed a part of the object.

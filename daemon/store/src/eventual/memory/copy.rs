@@ -114,7 +114,7 @@ pub(super) fn pack<T>(
     dictionary: &mut CopyDictionary,
     join: impl FnOnce(&[&[u8]]) -> T,
 ) -> Option<T> {
-    if record.is_some_and(|record| record.bytes() > PACKED_BYTES_MAX) {
+    if name.key.len() > isochrone_ident::Key::BYTES_MAX || record.is_some_and(|record| record.bytes() > PACKED_BYTES_MAX) {
         return None;
     }
     let (ns, [high, low]) = (dictionary.namespace(name.ns)?, u16::try_from(name.key.len()).ok()?.to_be_bytes());

@@ -51,7 +51,7 @@ impl<'a> BorrowedName<'a> {
 
     /// Converts to owned parts. Returns `None` if any part is invalid.
     pub(crate) fn parse(self) -> Option<(Namespace, Kind, Key)> {
-        Some((self.namespace()?, Kind::of_number(self.kind)?, Key::from_slice(self.key).ok()?))
+        Some((self.namespace()?, Kind::of_number(self.kind)?, Key::long(self.key).ok()?))
     }
 
     /// Returns a short hash of the key, for fast comparisons.
@@ -66,7 +66,7 @@ impl<'a> BorrowedName<'a> {
     /// Encodes the name, prefixed with the namespace's length, for [`BorrowedName::read`]. Returns `None` if the name is too long.
     pub(super) fn write(self) -> Option<Box<[u8]>> {
         let head = [u8::try_from(self.ns.len()).ok()?, self.kind];
-        (self.key.len() <= Key::BYTES_MAX).then(|| [head.as_slice(), self.ns, self.key].concat().into())
+        (self.key.len() <= Key::LONG_BYTES_MAX).then(|| [head.as_slice(), self.ns, self.key].concat().into())
     }
 
     /// Decodes what [`BorrowedName::write`] wrote.

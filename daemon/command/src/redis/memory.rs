@@ -1,0 +1,112 @@
+//! The memory budget that all Redis clients of a daemon share (R8).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use crate::Refusal;
+
+/// What a batch or a reply may use without a charge, so that small commands run even when the budget is used up.
+pub const UNCHARGED_BYTES: usize = 64 << 10;
+/// How often a task that waits for memory tries again.
+pub const MEMORY_POLL: Duration = Duration::from_millis(10);
+
+/// The sum of all [charges](MemoryCharge), and its limit.
+#[derive(Debug)]
+pub struct MemoryBudget {
+    used_bytes: AtomicUsize,
+    bytes_max: AtomicUsize,
+    shortages: AtomicU64,
+}
+
+impl Default for MemoryBudget {
+    fn default() -> Self {
+        Self { used_bytes: AtomicUsize::new(0), bytes_max: AtomicUsize::new(Self::DEFAULT_BYTES), shortages: AtomicU64::new(0) }
+    }
+}
+
+impl MemoryBudget {
+    /// The default of `redis.memory_bytes`.
+    pub const DEFAULT_BYTES: usize = 256 << 20;
+
+    /// Changes the limit.
+    pub fn set_bytes_max(&self, bytes: usize) {
+        self.bytes_max.store(bytes, Ordering::Relaxed);
+    }
+
+    /// The limit.
+    pub fn bytes_max(&self) -> usize {
+        self.bytes_max.load(Ordering::Relaxed)
+    }
+
+    /// It can exceed the limit by what had to be accepted.
+    pub fn used_bytes(&self) -> usize {
+        self.used_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Whether a charge of this size would succeed now.
+    pub fn has_room(&self, bytes: usize) -> bool {
+        let fits = self.used_bytes().saturating_add(bytes) <= self.bytes_max();
+        if !fits {
+            self.shortages.fetch_add(1, Ordering::Relaxed);
+        }
+        fits
+    }
+
+    /// How often memory was denied.
+    pub fn shortages(&self) -> u64 {
+        self.shortages.load(Ordering::Relaxed)
+    }
+
+    /// The error for a command that has waited for memory until its deadline.
+    #[must_use]
+    pub fn exhausted() -> Refusal {
+        Refusal::Overloaded { queue: "Redis clients use all of `redis.memory_bytes`".into(), retry_after: Duration::from_secs(1) }
+    }
+}
+
+/// A share of the budget. Dropping it returns the share.
+#[derive(Debug)]
+pub struct MemoryCharge {
+    budget: Arc<MemoryBudget>,
+    bytes: usize,
+}
+
+impl MemoryCharge {
+    /// A charge of nothing.
+    #[must_use]
+    pub fn new(budget: &Arc<MemoryBudget>) -> Self {
+        Self { budget: Arc::clone(budget), bytes: 0 }
+    }
+
+    /// Its size.
+    #[must_use]
+    pub const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Resizes it even beyond the limit, for memory that is already in use.
+    pub fn set(&mut self, bytes: usize) {
+        if bytes != self.bytes {
+            self.budget.used_bytes.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
+            self.bytes = bytes;
+        }
+    }
+
+    /// Grows it to at least `bytes`, if the budget allows.
+    pub fn try_grow(&mut self, bytes: usize) -> bool {
+        if bytes <= self.bytes {
+            return true;
+        } else if !self.budget.has_room(bytes - self.bytes) {
+            return false;
+        }
+        self.set(bytes);
+        true
+    }
+}
+
+impl Drop for MemoryCharge {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}

@@ -1,0 +1,71 @@
+//! The commands that clients have called and Isochrone lacks. Each is counted, logged once, and listed by `isochrone doctor`.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use isochrone_ident::lock;
+use serde::{Deserialize, Serialize};
+
+const COMMANDS_MAX: usize = 256;
+const NAME_BYTES_MAX: usize = 32;
+const ERROR_CHARS_MAX: usize = 400;
+/// The metric's label for a name that Redis 7.0 does not have either. It also lists what does not look like a name.
+const UNKNOWN: &str = "unknown";
+
+/// A command that was refused.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RefusedCommand {
+    /// In lower case. A subcommand follows after `|`.
+    pub name: String,
+    /// The calls since the daemon started.
+    pub calls: u64,
+    /// What the first call was told.
+    pub error: String,
+}
+
+/// The refused commands of one daemon.
+#[derive(Debug, Default)]
+pub struct RefusedCommands(Mutex<BTreeMap<String, RefusedCommand>>);
+
+impl RefusedCommands {
+    /// Records a call of a command that Redis has.
+    pub fn unsupported(&self, command: &'static str, error: &str) {
+        self.record(command, command.to_owned(), error);
+    }
+
+    /// The same for a subcommand.
+    pub fn unsupported_subcommand(&self, command: &'static str, subcommand: &[u8], error: &str) {
+        self.record(command, format!("{command}|{}", printable(subcommand)), error);
+    }
+
+    /// Records a call of any other name, such as a module's command.
+    pub fn unknown(&self, name: &[u8]) {
+        self.record(UNKNOWN, printable(name), "ERR unknown command");
+    }
+
+    fn record(&self, label: &'static str, mut name: String, error: &str) {
+        metrics::counter!("isochrone_redis_unsupported_total", "command" => label).increment(1);
+        let mut commands = lock(&self.0);
+        if commands.len() >= COMMANDS_MAX && !commands.contains_key(&name) {
+            name = label.to_owned();
+        }
+        let command = commands.entry(name).or_insert_with_key(|name| {
+            let error: String = error.chars().filter(|character| !character.is_control()).take(ERROR_CHARS_MAX).collect();
+            tracing::warn!(command = name, error, "refused a Redis command; further calls are only counted");
+            RefusedCommand { name: name.clone(), calls: 0, error }
+        });
+        command.calls += 1;
+    }
+
+    /// All of them, by name.
+    pub fn list(&self) -> Vec<RefusedCommand> {
+        lock(&self.0).values().cloned().collect()
+    }
+}
+
+/// A confused client can send its data, or a password, in place of a name.
+fn printable(name: &[u8]) -> String {
+    let is_name = (1..=NAME_BYTES_MAX).contains(&name.len()) && name.iter().all(|byte| byte.is_ascii_alphabetic() || b"._-".contains(byte));
+    if is_name { String::from_utf8_lossy(name).to_lowercase() } else { UNKNOWN.to_owned() }
+}

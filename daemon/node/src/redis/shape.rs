@@ -1,0 +1,63 @@
+//! What is known of commands before they run.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use isochrone_command::KeyVersion;
+use isochrone_ident::Key;
+use isochrone_redis::Command;
+
+pub(super) fn borrowed(arguments: &[Bytes]) -> Vec<&[u8]> {
+    arguments.iter().map(AsRef::as_ref).collect()
+}
+
+pub(super) struct BatchShape {
+    /// The valid keys that they name.
+    pub(super) keys: BTreeSet<Key>,
+    pub(super) may_write: bool,
+    pub(super) has_script: bool,
+    /// Whether one of them names no key. It may list keys, or must follow all earlier writes.
+    pub(super) has_keyless: bool,
+    /// Whether their replies and effects are the same whatever the keys hold.
+    pub(super) overwrites: bool,
+    /// Whether their effects are.
+    pub(super) needs_no_state: bool,
+    /// Whether none of them counts as a use of its keys.
+    pub(super) only_inspects: bool,
+    /// Whether none of them looks at the contents of a string.
+    pub(super) ignores_strings: bool,
+}
+
+impl BatchShape {
+    pub(super) fn of<'a>(commands: impl IntoIterator<Item = &'a Vec<Bytes>>, watched: &[(Key, KeyVersion)]) -> Self {
+        let mut shape = Self {
+            keys: BTreeSet::new(),
+            may_write: false,
+            has_script: false,
+            has_keyless: false,
+            overwrites: watched.is_empty(),
+            needs_no_state: watched.is_empty(),
+            only_inspects: true,
+            ignores_strings: true,
+        };
+        let mut keys: Vec<Key> = watched.iter().map(|(key, _)| key.clone()).collect();
+        for arguments in commands.into_iter().map(|arguments| borrowed(arguments)) {
+            let Ok(command) = Command::resolve(&arguments) else { continue };
+            keys.extend(command.keys(&arguments).filter_map(|key| Key::long(key).ok()));
+            shape.may_write |= command.may_write();
+            shape.only_inspects &= command.only_inspects();
+            shape.ignores_strings &= command.only_inspects() && command.name() != "memory";
+            shape.has_script |= command.is_script();
+            shape.has_keyless |= command.keys(&arguments).next().is_none();
+            shape.overwrites &= command.overwrites(&arguments);
+            shape.needs_no_state &= command.overwrites(&arguments) || command.deletes();
+        }
+        shape.keys = keys.into_iter().collect();
+        shape
+    }
+
+    /// Whether one of them can depend on keys that it does not name.
+    pub(super) const fn spans_keys(&self) -> bool {
+        self.has_script || self.has_keyless
+    }
+}

@@ -1,0 +1,53 @@
+//! The commands of Redis 7.0 that Isochrone lacks.
+
+use super::arguments::is;
+use crate::batch::Batch;
+use crate::failure::{Failure, error};
+
+/// Each family with its commands.
+pub const UNSUPPORTED_COMMANDS: &[(&str, &str)] = &[
+    ("sorting", "sort sort_ro"),
+    ("streams", "xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim"),
+    ("bit operations and LCS", "bitcount bitfield bitfield_ro bitop bitpos getbit lcs setbit"),
+    (
+        "geospatial indexes",
+        "geoadd geodist geohash geopos georadius georadius_ro georadiusbymember georadiusbymember_ro geosearch geosearchstore",
+    ),
+    ("HyperLogLogs", "pfadd pfcount pfdebug pfmerge pfselftest"),
+    ("functions", "fcall fcall_ro function"),
+    ("Redis Cluster and replication", "asking cluster failover psync readonly readwrite replconf replicaof role slaveof sync"),
+    ("sharded channels", "spublish ssubscribe sunsubscribe"),
+    ("moving and inspecting keys", "dump migrate move object restore swapdb"),
+    ("server administration", "acl bgrewriteaof bgsave debug lastsave lolwut module monitor save shutdown"),
+];
+/// Commands of the connection or the server that Redis allows in scripts, and those that it does not.
+const ONLY_OUTSIDE_SCRIPTS: &str = "command flushall flushdb info pubsub select slowlog";
+const NEVER_IN_SCRIPTS: &str =
+    "auth client config discard exec hello latency multi psubscribe punsubscribe quit reset subscribe unsubscribe unwatch wait watch";
+
+pub(crate) const NOT_IN_SCRIPTS: Failure = error("ERR This Redis command is not allowed from script");
+
+fn find(names: &'static str, name: &[u8]) -> Option<&'static str> {
+    names.split(' ').find(|known| is(name, known))
+}
+
+/// The name of a command that only Redis has, and the error for it.
+pub fn unsupported_command(name: &[u8]) -> Option<(&'static str, String)> {
+    let (family, name) = UNSUPPORTED_COMMANDS.iter().find_map(|(family, names)| Some((family, find(names, name)?)))?;
+    Some((name, format!("ERR unsupported command '{name}': Isochrone does not offer {family}")))
+}
+
+/// Reports a script's call of a name that is no [`Command`](super::Command), and returns its error.
+pub(crate) fn in_script(batch: &mut Batch<'_>, name: &[u8]) -> Failure {
+    if find(NEVER_IN_SCRIPTS, name).is_some() {
+        return NOT_IN_SCRIPTS;
+    }
+    let outside = find(ONLY_OUTSIDE_SCRIPTS, name).map(|name| (name, format!("ERR unsupported command '{name}': scripts cannot call it")));
+    match outside.or_else(|| unsupported_command(name)) {
+        Some((name, message)) => batch.refuse(name, message),
+        None => {
+            batch.keyspace.report_unknown(name);
+            error("ERR Unknown Redis command called from script")
+        }
+    }
+}

@@ -1,0 +1,112 @@
+"""Client-side caching, keyspace notifications and subscriber counts, across daemons."""
+
+import contextlib
+
+import pytest
+from redis.cache import CacheConfig
+from redis.connection import CacheProxyConnection
+
+from daemons import CACHE, DATA, DATABASES, cluster, partitioned
+from system import eventually
+from wire import connect
+
+
+@contextlib.contextmanager
+def tracking(daemon, database, *options):
+    """A connection with tracking, and a function that reads its next invalidation."""
+    with connect(daemon.port) as listener, connect(daemon.port, database) as reader:
+        target = listener.call("CLIENT", "ID")
+        listener.call("SUBSCRIBE", "__redis__:invalidate")
+        assert reader.call("CLIENT", "TRACKING", "ON", "REDIRECT", target, *options) == "+OK"
+        yield reader, lambda: listener.read()[2]
+
+
+def test_a_write_in_one_region_reaches_the_caches_of_redis_py_in_all(neighbours, database, key, monkeypatch):
+    monkeypatch.setattr(CacheProxyConnection, "MIN_ALLOWED_VERSION", "7.0.0")
+    writer = neighbours[3].client(database)
+    readers = [daemon.client(database, protocol=3, cache_config=CacheConfig()) for daemon in neighbours]
+    for value in (b"1", b"2", b"3"):
+        writer.set(key, value)
+        eventually(lambda: [reader.get(key) for reader in readers], [value] * len(readers))
+    assert [reader.get_cache().size for reader in readers] == [1] * len(readers)
+
+
+def test_a_key_is_invalidated_when_it_expires_and_when_its_database_is_flushed(own_regions, key):
+    own_regions[0].client().set(key, "short", px=500)
+    with tracking(own_regions[0], CACHE) as (reader, invalidation):
+        assert reader.call("GET", key) == b"short"
+        assert invalidation() == [key.encode()]
+        assert reader.call("GET", key) is None
+        own_regions[2].client().flushdb()
+        assert invalidation() is None
+
+
+def test_a_write_during_a_partition_is_reported_afterwards(own_regions, key):
+    with tracking(own_regions[0], DATA) as (reader, invalidation):
+        assert reader.call("GET", key) is None
+        with partitioned(own_regions, own_regions[0]):
+            own_regions[1].client(DATA).set(key, "new")
+            assert reader.call("GET", key) is None
+        assert invalidation() == [key.encode()]
+        assert reader.call("GET", key) == b"new"
+
+
+def test_a_namespace_that_replicates_only_keys_invalidates_at_both_homes(tmp_path, key):
+    namespace = '[[namespace]]\nname = "pages"\nmode = "eventual"\nkind = "evictable"\nreplicate = "keys"\n'
+    with cluster(tmp_path, ["us-east", "us-east", "eu-west"]) as [near, _, far]:
+        near.apply(namespace + DATABASES.replace('"data"', '"pages"'))
+        with tracking(near, DATA) as (reader, invalidation):
+            for name in (f"{key}{number}" for number in range(8)):
+                near.client(DATA).set(name, bytes(20_000))
+                reader.call("GET", name)
+                far.client(DATA).set(name, b"n" * 20_000)
+                while reader.call("GET", name) == bytes(20_000):
+                    invalidation()
+
+
+@pytest.mark.parametrize(
+    ("options", "caching", "reported"), [(["OPTIN"], "YES", "b"), (["OPTOUT"], "NO", "c"), (["BCAST", "PREFIX", "modes:c"], None, "c")]
+)
+def test_the_modes_select_the_keys(regions, options, caching, reported, key):
+    with tracking(regions[0], DATA, *options) as (reader, invalidation):
+        if caching:
+            assert reader.call("CLIENT", "CACHING", caching) == "+OK"
+        reader.call("GET", f"modes:b{key}")
+        reader.call("GET", f"modes:c{key}")
+        for name in "abc":
+            regions[1].client(DATA).set(f"modes:{name}{key}", 1)
+        assert invalidation() == [f"modes:{reported}{key}".encode()]
+
+
+def test_keyspace_notifications_report_writes_in_other_regions(regions, database, key):
+    writer = regions[2].client(database)
+    with connect(regions[0].port) as subscriber:
+        assert subscriber.call("CONFIG", "SET", "notify-keyspace-events", "KEA") == "+OK"
+        subscriber.call("PSUBSCRIBE", f"__keyspace@{database}__:{key}*")
+        for write, event in [(lambda: writer.set(key, 1), b"set"), (lambda: writer.delete(key), b"del")]:
+            write()
+            assert subscriber.read()[2:] == [f"__keyspace@{database}__:{key}".encode(), event]
+        writer.set(key, 1, px=300)
+        assert [subscriber.read()[3], subscriber.read()[3]] == [b"set", b"expired"]
+
+
+def test_subscribers_are_counted_in_the_whole_cluster(neighbours, key):
+    client = neighbours[0].client()
+    with connect(neighbours[1].port) as near, connect(neighbours[2].port) as far:
+        near.call("SUBSCRIBE", key)
+        assert client.publish(key, "at once") == 1
+        far.call("PSUBSCRIBE", f"{key}*")
+        far.call("SUBSCRIBE", key)
+        eventually(lambda: client.publish(key, "later"), 3)
+        assert client.pubsub_numsub(key) == [(key.encode(), 2)]
+        assert neighbours[3].client().pubsub_channels(f"{key}*") == [key.encode()]
+    eventually(lambda: client.publish(key, "gone"), 0)
+
+
+def test_the_subscribers_of_a_dead_daemon_are_not_counted(own_regions, key):
+    client = own_regions[0].client()
+    with connect(own_regions[1].port) as subscriber:
+        subscriber.call("SUBSCRIBE", key)
+        eventually(lambda: client.publish(key, "hello"), 1)
+        own_regions[1].kill()
+        eventually(lambda: client.publish(key, "hello"), 0)
