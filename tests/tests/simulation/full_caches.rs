@@ -78,7 +78,7 @@ fn c2_a_daemon_that_restarts_with_a_fast_clock_revalidates_once_that_is_correcte
 #[test]
 fn c2_a_script_that_has_read_an_outdated_key_does_not_bring_it_back() {
     const TOUCH: &str = "for _,key in ipairs(KEYS) do if redis.call('exists',key)==1 then redis.call('hincrby',key,'count',1) end end";
-    let old_values = |mutation| {
+    let old_values = |mutation, offset_ms| {
         let tune: fn(&mut NodeOptions) = |options| options.hints.age_max = Duration::from_secs(3);
         let plan = Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, tune: Some(tune), ..scripted(mutation) };
         play(&plan, async |s| {
@@ -106,6 +106,7 @@ fn c2_a_script_that_has_read_an_outdated_key_does_not_bring_it_back() {
             pause(8_000).await;
             s.set_delay([0, 3], Duration::from_millis(100));
             cut(false);
+            pause(offset_ms).await;
             for _ in 0..25 {
                 send(&s, 3, CACHE, &format!("EVAL \"{TOUCH}\" {} {}", keys.len(), keys.join(" "))).await;
             }
@@ -117,8 +118,10 @@ fn c2_a_script_that_has_read_an_outdated_key_does_not_bring_it_back() {
             count
         })
     };
-    assert_eq!(old_values(None), 0);
-    assert!(old_values(Some(Mutation::EvictDuringEdit)) > 0);
+    // The home is locked for about half of a script's 400 ms, so the eviction meets a lock at one of these offsets.
+    let offsets_ms = [200, 0];
+    assert!(offsets_ms.into_iter().any(|offset_ms| old_values(Some(Mutation::EvictDuringEdit), offset_ms) > 0));
+    assert_eq!(offsets_ms.map(|offset_ms| old_values(None, offset_ms)), [0, 0]);
 }
 
 /// Daemon 2 has a slow disk, so it lapses again every second. That ends each stream while it compares its cache.
