@@ -40,6 +40,10 @@ pub trait ReplicaStore {
     /// Like [`Store::get`], but it does not count as a use of the key.
     fn peek(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<Option<Record>, ReadError>;
 
+    /// Returns an empty value with the version and deadline of a cached value that has no content type. It reads no file, and so may
+    /// return `None` for such a value too.
+    fn empty_value(&self, slot: Slot, ns: &Namespace, key: &[u8]) -> Option<Record>;
+
     /// Like [`Store::scan_slot`], for garbage collection. It may skip an evictable value that has not expired, unless it has contents from up to
     /// the time that `all_through` returns for its namespace.
     fn scan_for_sweep(
@@ -112,6 +116,10 @@ impl ReplicaStore for Store {
     fn peek(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<Option<Record>, ReadError> {
         let name = BorrowedName::new(ns, kind, key);
         self.find(slot, (ns, kind, key), || self.shared.cache.peek(slot, name)?.into_record(), parts::load)
+    }
+
+    fn empty_value(&self, slot: Slot, ns: &Namespace, key: &[u8]) -> Option<Record> {
+        self.shared.cache.empty_value(slot, BorrowedName::new(ns, Kind::Value, key))
     }
 
     fn scan_for_sweep(

@@ -246,8 +246,10 @@ impl WritePath {
 
     /// Finishes a local write's commit, whether or not the client is still waiting.
     fn on_commit_finished(&self, version: Version, committed: &Result<Committed, WriteError>) {
-        if let Ok(committed) = committed {
-            committed.outcomes.iter().filter_map(|outcome| outcome.logged).for_each(|sequence| self.operations.logged(sequence));
+        if let Ok(committed) = committed
+            && let Some(last) = committed.outcomes.iter().filter_map(|outcome| outcome.logged).max()
+        {
+            self.operations.logged(last);
         }
         self.local.stamps.settle(version);
     }

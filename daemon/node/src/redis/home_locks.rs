@@ -13,7 +13,7 @@ use isochrone_replica::Record;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use super::local::LoadedKey;
+use super::local::{KeyAccess, LoadedKey};
 use super::messages::{LockOutcome, LockRequest, RedisRequest};
 use super::{BATCH_TIMEOUT, RedisPath};
 use crate::cluster::slot_locks::SlotGuard;
@@ -191,7 +191,9 @@ impl RedisPath {
         let mut bytes = 0;
         for key in keys {
             let mut loaded = LoadedKey::missing(spec, key);
-            loaded.is_only_inspected = is_for_delete;
+            if is_for_delete {
+                loaded.access = KeyAccess::Delete;
+            }
             let Ok(mut record) = self.read_local(&loaded) else { break };
             if is_for_delete {
                 record = record.map(|record| self.without_value(spec, record));

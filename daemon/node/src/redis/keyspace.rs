@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::RedisPath;
 use super::execution::{Executed, Interruption};
 use super::listing::{Listing, ListingOptions, ListingRequest};
-use super::local::LoadedKey;
+use super::local::{KeyAccess, LoadedKey};
 use super::records;
 use super::router::{KeyPlace, KeyRouter};
 use crate::cluster::format::REDIS_LISTS;
@@ -239,7 +239,11 @@ impl<'a> BatchKeys<'a> {
         if *place != KeyPlace::Local {
             return Err(Missing::Key(loaded.key.clone()));
         }
-        loaded.is_only_inspected = self.only_inspects || is_for_delete;
+        loaded.access = match (is_for_delete, self.only_inspects) {
+            (true, _) => KeyAccess::Delete,
+            (false, true) => KeyAccess::Inspect,
+            (false, false) => KeyAccess::Use,
+        };
         let mut record = path.read_local(loaded)?;
         if let Some(pinned) = self.pinned.get(&loaded.key)
             && record.as_ref().is_none_or(|record| record.version != pinned.version)

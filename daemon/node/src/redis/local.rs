@@ -34,8 +34,17 @@ pub(super) struct LoadedKey<'a> {
     pub(super) entry: Option<Entry>,
     /// Set if it was read from this daemon's store, and has other replicas: the time up to which its writes may have been lost here (C1).
     lost_through: Option<Hlc>,
-    /// Whether reading it must not protect it from eviction.
-    pub(super) is_only_inspected: bool,
+    pub(super) access: KeyAccess,
+}
+
+/// Why a local key is read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeyAccess {
+    Use,
+    /// It does not protect the key from eviction.
+    Inspect,
+    /// Likewise, and a string may be read as an empty one.
+    Delete,
 }
 
 impl<'a> LoadedKey<'a> {
@@ -44,7 +53,7 @@ impl<'a> LoadedKey<'a> {
     }
 
     pub(super) const fn in_slot(spec: &'a NamespaceSpec, slot: Slot, key: Key) -> Self {
-        Self { spec, slot, key, stored: None, record: None, entry: None, lost_through: None, is_only_inspected: false }
+        Self { spec, slot, key, stored: None, record: None, entry: None, lost_through: None, access: KeyAccess::Use }
     }
 
     pub(super) fn exists(&self, now_ms: i64) -> bool {
@@ -128,7 +137,11 @@ impl RedisPath {
             return None;
         }
         if !command.overwrites(arguments) {
-            loaded.is_only_inspected = command.only_inspects();
+            if command.deletes() {
+                loaded.access = KeyAccess::Delete;
+            } else if command.only_inspects() {
+                loaded.access = KeyAccess::Inspect;
+            }
             self.load_local(&mut loaded).ok()?;
         }
         let now = self.local.now();
@@ -185,7 +198,12 @@ impl RedisPath {
             }
         }
         let LoadedKey { spec, slot, key, .. } = loaded;
-        let record = if loaded.is_only_inspected && spec.keeping == Retention::Evictable {
+        if loaded.access == KeyAccess::Delete
+            && let Some(record) = self.store.empty_value(*slot, &spec.name, key.as_bytes())
+        {
+            return Ok(Some(record));
+        }
+        let record = if loaded.access != KeyAccess::Use && spec.keeping == Retention::Evictable {
             self.store.peek(*slot, &spec.name, Kind::Value, key.as_bytes())
         } else {
             self.store.get_uncontended(*slot, &spec.name, key.as_bytes())
@@ -276,8 +294,8 @@ impl RedisPath {
     ) -> Result<(), Refusal> {
         let Some((first, _)) = written.first() else { return Ok(()) };
         let evictable = self.writes.check_write(view, &first.spec.name, &first.key, Level::Local)?;
-        // The store keeps its keys by slot.
-        written.sort_by_cached_key(|(loaded, _)| loaded.slot);
+        // In this order the store need not search the set for repeated keys.
+        written.sort_by_cached_key(|(loaded, _)| (loaded.slot, loaded.key.clone()));
         let issued = self.local.stamps.issue(self.local.now());
         let mut unused = Some(issued);
         for (loaded, effects) in &mut written {

@@ -72,8 +72,11 @@ pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> mlua::Resu
 }
 
 fn sequence(lua: &Lua, items: impl IntoIterator<Item = mlua::Result<Value>>) -> mlua::Result<Value> {
-    let table = lua.create_table()?;
-    items.into_iter().zip(1..).try_for_each(|(item, index)| table.raw_seti(index, item?))?;
+    let items = items.into_iter();
+    let table = lua.create_table_with_capacity(items.size_hint().0, 0)?;
+    for (item, index) in items.zip(1..) {
+        table.raw_seti(index, item?)?;
+    }
     Ok(Value::Table(table))
 }
 

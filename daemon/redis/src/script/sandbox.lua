@@ -19,6 +19,7 @@
 local host, libraries = ...
 local create, resume, status, yield = coroutine.create, coroutine.resume, coroutine.status, coroutine.yield
 local concat, insert, remove, sort = table.concat, table.insert, table.remove, table.sort
+local select, type = select, type
 local rep, sub, floor = string.rep, string.sub, math.floor
 
 -- Lua's C functions use 32-bit indexes, and loop up to a table's length, which a sparse table can make huge.
@@ -32,6 +33,9 @@ local run_command
 local running, running_digest
 local resp3 = false
 local random_state = 1
+-- Commands with few arguments share this table, so that a loop of them makes no garbage.
+---@type any[]
+local few_arguments = {}
 
 ---@param value any
 ---@return string
@@ -273,7 +277,14 @@ end
 ---@param ... string|number
 ---@return any
 local function redis_pcall(...)
-    local reply, must_wait = run_command({ ... }, select("#", ...), resp3)
+    local count = select("#", ...)
+    local arguments = few_arguments
+    if count <= 4 then
+        arguments[1], arguments[2], arguments[3], arguments[4] = ...
+    else
+        arguments = { ... }
+    end
+    local reply, must_wait = run_command(arguments, count, resp3)
     if must_wait then
         yield()
         return redis_pcall(...)
@@ -285,7 +296,7 @@ end
 ---@return any
 local function redis_call(...)
     local reply = redis_pcall(...)
-    if error_text(reply) then
+    if type(reply) == "table" and error_text(reply) then
         error(reply)
     end
     return reply

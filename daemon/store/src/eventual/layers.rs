@@ -167,7 +167,16 @@ impl RowLayer {
     /// Merges a newer layer into this one.
     pub(crate) fn absorb(&mut self, later: Self) {
         for (table, rows) in RowTable::ALL.into_iter().zip(later.tables) {
-            rows.into_iter().for_each(|(name, row)| self.put(table, name, row));
+            if self.tables[table as usize].is_empty() {
+                for (name, row) in &rows {
+                    self.bytes += cost(name, row.value.as_deref());
+                }
+                self.tables[table as usize] = rows;
+                continue;
+            }
+            for (name, row) in rows {
+                self.put(table, name, row);
+            }
         }
     }
 

@@ -222,3 +222,22 @@ fn e11_a_memory_only_namespace_writes_no_value_and_pushes_out_no_other() {
         assert!(!has(&store, "k999") && (0..100).all(|number| read(&store, "other", &format!("k{number}")).is_some()));
     });
 }
+
+#[test]
+fn only_a_value_without_a_content_type_is_reported_as_an_empty_one() {
+    run_paused(async {
+        let store = open(&World::default(), 16 << 20);
+        let empty_value = || store.empty_value(slot_of(b"key"), &ns("cache"), b"key");
+        let typed = |hlc| Record::live(version(hlc), Live { value: "*0".into(), content_type: Some("a/set".into()), expires_at: None });
+        for (hlc, later) in [(1, typed(2)), (3, Record::tombstone(version(4)))] {
+            cache(&store, "key", expiring(hlc, 4_000_000_000)).await;
+            sleep(Duration::from_secs(5)).await;
+            let expires_at = Some(WallMicros(4_000_000_000 * SECOND));
+            assert_eq!(empty_value(), Some(Record::live(version(hlc), Live { value: "".into(), content_type: None, expires_at })));
+            // A synced commit writes the record straight to a file.
+            let entries = vec![placed("cache", "key", later)];
+            store.commit(WriteSet { entries, ..WriteSet::default() }).await.expect("commits");
+            assert_eq!(empty_value(), None);
+        }
+    });
+}

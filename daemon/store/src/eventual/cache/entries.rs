@@ -60,6 +60,8 @@ impl EntryFlags {
     pub(super) const MEMORY_ONLY: Self = Self(1 << 11);
     /// The entry is never evicted.
     pub(super) const PINNED: Self = Self(1 << 12);
+    /// The record is known to be a value without a content type. Cache files do not say so, and a start leaves it unset.
+    pub(super) const UNTYPED: Self = Self(1 << 13);
 
     pub(super) const fn has(self, flag: Self) -> bool {
         self.0 & flag.0 != 0
@@ -93,6 +95,10 @@ impl EntryState {
 
     pub(super) fn add_credits(&mut self, uses: u8) {
         self.credits = Self::CREDITS_MAX.min(self.credits + uses);
+    }
+
+    pub(super) fn set_type(&mut self, record: &Record) {
+        self.flags.set(EntryFlags::UNTYPED, matches!(record.state, State::Live(Live { content_type: None, .. })));
     }
 
     fn describe(&mut self, kind: u8, is_live: bool, expires_at: Option<WallMicros>, cost: usize) {
@@ -351,6 +357,7 @@ impl SlotEntries {
         let state = &mut self.states[position];
         let is_live = !matches!(record.state, State::Tombstone);
         state.describe(name.kind, is_live, record.expires_at(), name.key.len() + record.bytes() + STORED_BYTES);
+        state.set_type(record);
         state.flags.set(EntryFlags::FLUSHED, false);
         state.flags.set(EntryFlags::IDLE, false);
         self.count(position, u64::wrapping_add);

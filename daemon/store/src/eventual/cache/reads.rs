@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, PoisonError};
 
+use bytes::Bytes;
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros, lock};
-use isochrone_replica::{Causes, Entry, Record};
+use isochrone_replica::{Causes, Entry, Live, Record};
 
 use super::Cache;
 use super::block::{EntryHead, FlushedValue};
@@ -84,6 +85,15 @@ impl Cache {
         let mut entries = self.lock_if_used(slot)?;
         let position = entries.intact(name)?;
         self.read_at(slot, &mut entries, position)
+    }
+
+    /// Returns an empty value with a key's version and deadline, if the key is known to be a value without a content type.
+    pub(crate) fn empty_value(&self, slot: Slot, name: BorrowedName<'_>) -> Option<Record> {
+        let entries = self.lock_if_used(slot)?;
+        entries.prefetch_tags();
+        let position = entries.intact(name).filter(|position| entries.has(*position, EntryFlags::UNTYPED))?;
+        let copy = entries.copy_at(position)?;
+        Some(Record::live(copy.version, Live { value: Bytes::new(), content_type: None, expires_at: copy.expires_at() }))
     }
 
     /// Returns a key's record, and counts a use. A frequently read dirty record is promoted to the hot copies of the memory tier, whose

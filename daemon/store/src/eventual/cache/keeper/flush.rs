@@ -31,6 +31,8 @@ const BUSY_FLUSHES_PER_PERIOD: usize = 20;
 const STEPS_PER_FLUSH: usize = 10;
 /// The approximate maximum number of bytes that one commit flushes.
 const FLUSH_BYTES_MAX: u64 = 8 << 20;
+/// A collection of this size stays in the memory tier after its flush. Its next command would otherwise decode all of it.
+const KEPT_COLLECTION_BYTES_MIN: u32 = 64 << 10;
 /// How often flushed values are synced.
 const SYNC_PERIOD: Duration = Duration::from_secs(1);
 
@@ -191,6 +193,13 @@ impl CacheKeeper {
             self.cache.edit(ticket.slot, |entries| {
                 let Some(position) = entries.redeem(ticket).filter(|position| may_flush(entries, *position)) else { return };
                 let name = entries.name_at(position).copy_into(&mut name_bytes);
+                if location.length >= KEPT_COLLECTION_BYTES_MIN
+                    && let Some(record) = entries.copy_at(position)
+                    && record.as_object().is_some_and(|object| object.collection_kind().is_some())
+                {
+                    entries.state_mut(position).flags.set(EntryFlags::READ, true);
+                    self.cache.memory.fill(self.cache.memory.ticket(name), name, Some(&record));
+                }
                 entries.put_flushed(Some(position), name, &FlushedEntry::new(head, location));
                 self.files.set_live(location, true);
             });

@@ -152,6 +152,7 @@ impl CacheKeeper {
             None => entries.put_dirty(held, name, &with_own_bytes(record)),
         };
         let Some(position) = position else { return };
+        entries.state_mut(position).set_type(record);
         self.track(change.slot, entries, position);
         let must_flush = change.written.is_none() && !entries.has(position, EntryFlags::MEMORY_ONLY);
         if must_flush && !entries.state_mut(position).flags.set(EntryFlags::COMMITTED, true) {
