@@ -3,7 +3,7 @@
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from daemons import CACHE, STRONG
+from daemons import CACHE, DATABASES, STRONG, single_daemon
 from system import eventually, request
 from wire import connect, encode
 
@@ -54,3 +54,13 @@ def test_the_error_on_an_eventual_key_names_the_remedy(daemon, key):
         assert "strong_keys" in connection.call("RENAME", f"lock:{key}", key)
     response = request("GET", f"{daemon.http}/v1/kv/strong/lock:{key}")
     assert (response.headers["content-type"], response.body) == ("application/vnd.isochrone.list", encode("job"))
+
+
+def test_a_client_that_writes_faster_than_a_key_allows_is_slowed_evenly(tmp_path):
+    with single_daemon(tmp_path, "strong.ring = 64") as daemon:
+        daemon.apply(DATABASES)
+        client = daemon.client(STRONG)
+        for length in range(1, 71):
+            began = time.monotonic()
+            assert client.rpush("jobs", "job") == length
+            assert time.monotonic() - began < 4, "it waited until the ring had emptied"

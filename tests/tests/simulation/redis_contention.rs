@@ -96,6 +96,23 @@ fn r7_writers_of_a_strong_key_in_one_region_share_rounds_and_a_watch_sees_each_w
 }
 
 #[test]
+fn q11_a_client_that_fills_the_ring_of_a_key_waits_at_a_replica_and_elsewhere() {
+    let tune: fn(&mut NodeOptions) = |options| options.strong.ring = 16;
+    play(&Plan { tune: Some(tune), ..plan(None) }, async |s| {
+        s.settle(DAEMONS).await;
+        pause(5_000).await;
+        let mut replies = Vec::new();
+        // These share a region, so only one of them is a replica.
+        for daemon in [0, 3] {
+            for _ in 0..30 {
+                replies.push(send(&s, daemon, STRONG, "RPUSH jobs a").await);
+            }
+        }
+        assert_counts_from_one(&replies);
+    });
+}
+
+#[test]
 fn r7_a_watch_sees_pushes_and_pops_that_cancel_out() {
     play(&plan(None), async |s| {
         s.settle(DAEMONS).await;

@@ -297,6 +297,12 @@ impl<'a> Execution<'a> {
                 self.strong_guards.push(self.path.state.strong_locks.lock(slot, self.deadline).await?);
             }
         }
+        if may_wait
+            && self.shape.may_write
+            && let [(_, loaded)] = keys
+        {
+            self.path.pace_writes(loaded, self.deadline).await;
+        }
         Ok(())
     }
 

@@ -43,6 +43,15 @@ impl RedisPath {
         Ok(())
     }
 
+    /// Slows the writers of a key to the rate that it can take. Redis clients do not expect an error for writing too fast.
+    pub(super) async fn pace_writes(&self, loaded: &LoadedKey<'_>, deadline: Instant) {
+        let key = KeyName { namespace: loaded.spec.name.clone(), key: loaded.key.clone() };
+        let pause = self.strong_path.strong.ring_pause(loaded.slot, &key);
+        if !pause.is_zero() {
+            tokio::time::sleep(pause.min(deadline.saturating_duration_since(Instant::now()) / 2)).await;
+        }
+    }
+
     /// Loads what this daemon has just read or written, if anything. Only a conditional write can confirm that it is still current.
     pub(super) fn guess_strong(&self, loaded: &mut LoadedKey<'_>) -> bool {
         let key = KeyName { namespace: loaded.spec.name.clone(), key: loaded.key.clone() };
@@ -87,7 +96,8 @@ impl RedisPath {
         Ok(Some(WriteOp::Put { value, content_type, ttl: expires_at.map(|at| Duration::from_micros(at.0 - TTL_ORIGIN.0)) }))
     }
 
-    /// Stores the entries of the keys that have effects. Returns `false` if any of the keys has changed since it was loaded.
+    /// Stores the entries of the keys that have effects. Returns `false` if any of the keys has changed since it was loaded, or cannot take
+    /// another write yet (Q11).
     pub(super) async fn commit_strong(
         self: &Arc<Self>,
         mut keys: Vec<(&mut LoadedKey<'_>, Vec<Effect>)>,
@@ -116,7 +126,7 @@ impl RedisPath {
             None => Preconditions::default(),
         };
         match self.write_strong(ns, key, op, preconditions, steps, deadline).await {
-            Err(Refusal::PreconditionFailed { .. }) => Ok(false),
+            Err(Refusal::PreconditionFailed { .. } | Refusal::RingFull { .. }) => Ok(false),
             written => written.map(|()| true),
         }
     }

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use super::QuorumEngine;
 use super::forwarding::{ForwardOutcome, PendingForward};
 use super::list::{StrongKeys, StrongList};
+use super::values::ANONYMOUS_MARGIN;
 use super::write_patterns::WritePattern;
 use crate::strong::path::StrongPath;
 use crate::wire;
@@ -93,6 +94,28 @@ impl QuorumEngine {
         let held = self.own(slot_of(&key.namespace, key.key.as_bytes()), key).and_then(|own| own.accepted);
         let room_at = held.and_then(|accepted| accepted.envelope.has_room_at(until, now, &self.bounds));
         room_at.map_or(RETRY_AFTER_DEFAULT, |at| Duration::from_micros(at.0.saturating_sub(now.0)))
+    }
+
+    /// How long a writer should wait so that the key's ring does not fill (Q11). Once the local replica's ring is half full, its free
+    /// entries are spread over the time until the next one expires.
+    pub(crate) fn ring_pause(&self, slot: Slot, key: &KeyName) -> Duration {
+        let Some(accepted) = self.own(slot, key).and_then(|own| own.accepted) else { return Duration::ZERO };
+        let now = self.now();
+        // Writes with an `Idempotency-Key` stay much longer, and block only each other.
+        let window = 2 * (self.deadline() + ANONYMOUS_MARGIN);
+        let mut used = 0;
+        let mut next_expiry = window;
+        for answered in &accepted.envelope.ring {
+            let left = Duration::from_micros(answered.id.until.0.saturating_add(self.bounds.skew_micros).saturating_sub(now.0));
+            if !left.is_zero() && left <= window {
+                used += 1;
+                next_expiry = next_expiry.min(left);
+            }
+        }
+        if used <= self.bounds.ring / 2 {
+            return Duration::ZERO;
+        }
+        next_expiry / (self.bounds.ring.saturating_sub(used) as u32 + 1)
     }
 
     /// Whether a write of the key takes one round trip from here (Q8). Checks the local acceptor for writes by other daemons first.

@@ -25,7 +25,7 @@ use crate::cluster::clock::millis;
 use crate::strong::path::StrongPath;
 
 /// The retry window of a request without an idempotency key is its deadline plus this. It also applies where the request is forwarded.
-const ANONYMOUS_MARGIN: Duration = Duration::from_secs(6);
+pub(super) const ANONYMOUS_MARGIN: Duration = Duration::from_secs(6);
 
 /// The `ETag` of a revision.
 pub(super) const fn version_of(revision: Revision) -> Version {
