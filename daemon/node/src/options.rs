@@ -220,7 +220,7 @@ pub struct NodeOptions {
     pub cluster_file: String,
     /// The number of replicas per slot that this file requires.
     pub cluster_width: u8,
-    /// A planted bug, with which the simulator shows that its checks would catch it. `None` in every real daemon.
+    /// A planted bug, with which the simulator shows that its checks would catch it. It needs the feature `planted-bugs`.
     #[doc(hidden)]
     pub mutation: Option<Mutation>,
 }
@@ -351,6 +351,14 @@ pub enum Mutation {
     AnnounceToHolders,
 }
 
+impl Mutation {
+    /// Whether `planted` is this bug. Without the feature `planted-bugs` it never is, so the bug's code is not in the binary.
+    #[inline]
+    pub(crate) fn is_planted(self, planted: Option<Self>) -> bool {
+        cfg!(feature = "planted-bugs") && planted == Some(self)
+    }
+}
+
 impl NodeOptions {
     /// The backoff for retrying a peer.
     pub(crate) const fn resend_pauses(&self) -> Backoff {
@@ -359,6 +367,6 @@ impl NodeOptions {
 
     /// Whether a test has planted this bug.
     pub(crate) fn has_planted_bug(&self, mutation: Mutation) -> bool {
-        self.mutation == Some(mutation)
+        mutation.is_planted(self.mutation)
     }
 }

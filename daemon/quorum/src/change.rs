@@ -226,7 +226,8 @@ pub(crate) fn next_revision(current: Option<&Envelope>, context: &DecisionContex
 
 /// Returns the register's next state, or the verdict if the change leaves the register unchanged.
 fn evaluate(current: Option<&Envelope>, change: &Change, context: &DecisionContext) -> Result<NextRegister, Verdict> {
-    let repeat = current.and_then(|envelope| envelope.answered(change.id)).filter(|_| context.mutation != Some(Mutation::ForgetRequests));
+    let repeat =
+        current.and_then(|envelope| envelope.answered(change.id)).filter(|_| !Mutation::ForgetRequests.is_planted(context.mutation));
     if let Some(answered) = repeat {
         return Err(duplicate_verdict(answered, change.id, context));
     }
@@ -261,7 +262,7 @@ fn next(current: Option<&Envelope>, act: &Act, context: &DecisionContext) -> Res
 /// Returns the verdict for a request whose nonce is in the ring. A retry gets the original result. A different request that is past its
 /// window is rejected as too old, because it may have been applied once and dropped from the ring since.
 fn duplicate_verdict(answered: &Answered, id: RequestId, context: &DecisionContext) -> Verdict {
-    if answered.id.print == id.print || context.mutation == Some(Mutation::TrustNonces) {
+    if answered.id.print == id.print || Mutation::TrustNonces.is_planted(context.mutation) {
         Verdict::Applied { revision: answered.revision, effect: answered.effect }
     } else if context.now > id.until {
         Verdict::Refused(Refusal::TooOld)
@@ -308,10 +309,10 @@ pub(crate) fn empty_register(floor: u64) -> Envelope {
 
 /// Drops ring entries that no retry can need any more (Q11).
 pub(crate) fn prune_ring(ring: &mut Vec<Answered>, context: &DecisionContext) {
-    match context.mutation {
-        Some(Mutation::ShortRetention) => ring.clear(),
-        _ => ring.retain(|answered| !answered.is_over(context.now, context.bounds.skew_micros)),
+    if Mutation::ShortRetention.is_planted(context.mutation) {
+        ring.clear();
     }
+    ring.retain(|answered| !answered.is_over(context.now, context.bounds.skew_micros));
 }
 
 fn admit(current: Option<&Envelope>, change: &Change, context: &DecisionContext) -> Result<(), Refusal> {
@@ -332,7 +333,7 @@ fn admit(current: Option<&Envelope>, change: &Change, context: &DecisionContext)
 /// Checks that the request is within its retry window (Q11).
 pub(crate) fn admit_time(id: RequestId, context: &DecisionContext) -> Result<(), Refusal> {
     let bounds = context.bounds;
-    if context.now > id.until && context.mutation != Some(Mutation::TakeOldRequests) {
+    if context.now > id.until && !Mutation::TakeOldRequests.is_planted(context.mutation) {
         return Err(Refusal::TooOld);
     }
     if id.until.0 > context.now.0.saturating_add(bounds.window_micros).saturating_add(bounds.skew_micros) {

@@ -212,7 +212,7 @@ impl Collector {
     }
 
     fn on_raised(&mut self, from: Member, floor: u64, out: &mut Vec<CollectOutput>) {
-        if floor >= self.floor || self.options.mutation == Some(Mutation::NoFloor) {
+        if floor >= self.floor || Mutation::NoFloor.is_planted(self.options.mutation) {
             self.raised |= self.configuration.vote_of(from);
         }
         if self.is_all_replicas(self.raised) {
@@ -276,10 +276,10 @@ impl Collector {
     }
 
     fn is_all_replicas(&self, votes: Votes) -> bool {
-        match self.options.mutation {
-            Some(Mutation::ForgetByMajority) => self.configuration.is_quorum(votes),
-            _ => votes.contains(self.configuration.everybody()),
+        if Mutation::ForgetByMajority.is_planted(self.options.mutation) {
+            return self.configuration.is_quorum(votes);
         }
+        votes.contains(self.configuration.everybody())
     }
 
     fn end(&mut self, out: &mut Vec<CollectOutput>) {
@@ -303,9 +303,11 @@ impl CollectionCandidate {
     fn is_forgettable(&mut self, now: WallMicros, options: &CollectorOptions) -> bool {
         let Some(first) = self.states.values().next() else { return false };
         self.ballot = first.ballot();
-        let is_over = first.accepted.as_ref().is_none_or(|accepted| match options.mutation {
-            Some(Mutation::ForgetEarly) => accepted.envelope.content == Content::Tombstone,
-            _ => accepted.envelope.is_forgettable(now, options.bounds.skew_micros),
+        let is_over = first.accepted.as_ref().is_none_or(|accepted| {
+            if Mutation::ForgetEarly.is_planted(options.mutation) {
+                return accepted.envelope.content == Content::Tombstone;
+            }
+            accepted.envelope.is_forgettable(now, options.bounds.skew_micros)
         });
         is_over && self.states.values().all(|state| state.ballot() == self.ballot)
     }

@@ -238,7 +238,7 @@ impl Mover {
         if !self.configuration.is_majority_of_current(self.sealed) {
             return;
         }
-        if self.options.mutation == Some(Mutation::NoSweep) {
+        if Mutation::NoSweep.is_planted(self.options.mutation) {
             self.stage = MoveStage::Certifying;
             self.slot_state_copied = self.configuration.everybody();
             return;

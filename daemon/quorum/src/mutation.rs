@@ -99,3 +99,11 @@ pub enum Mutation {
     /// T5b: each retry of a step uses a different request id.
     ForgetSteps,
 }
+
+impl Mutation {
+    /// Whether `planted` is this bug. Without the feature `planted-bugs` it never is, so the bug's code is not in the binary.
+    #[inline]
+    pub(crate) fn is_planted(self, planted: Option<Self>) -> bool {
+        cfg!(feature = "planted-bugs") && planted == Some(self)
+    }
+}

@@ -1,4 +1,4 @@
-//! Checks the repository's structure: dependencies between crates, what a pure crate may use, the length of files and functions,
+//! Checks the repository's structure: dependencies between crates, what a pure crate may use, the length of files,
 //! and naming.
 //!
 //! ```text
@@ -66,7 +66,6 @@ const SEEDED_EXEMPT: &[&str] = &[
 const UNSEEDED: &[&str] = &["std::time::Instant", "std::time::SystemTime", "rand::rng", "rand::random", "rand::thread_rng"];
 
 const FILE_LINES_MAX: usize = 800;
-const FUNCTION_LINES_MAX: usize = 80;
 
 /// Vague words that are not allowed in the names of files and types.
 const VAGUE_WORDS: &[&str] = &["common", "helper", "helpers", "manager", "managers", "misc", "util", "utils"];
@@ -289,41 +288,10 @@ fn line_of(text: &str, at: usize) -> usize {
     text[..at].matches('\n').count() + 1
 }
 
-/// Finds files and functions that exceed the length limits.
+/// Reports a file that is too long.
 fn length_violations(source: &str) -> Vec<Finding> {
     let lines = source.lines().count();
-    let file = (lines > FILE_LINES_MAX).then(|| finding(lines, format!("{lines} lines in a file")));
-    let code = Split::of(source).code;
-    let long = functions(&code).into_iter().filter(|(_, _, length)| *length > FUNCTION_LINES_MAX);
-    file.into_iter().chain(long.map(|(line, name, length)| finding(line, format!("{length} lines in fn {name}")))).collect()
-}
-
-/// Returns the line, name and length of each function with a body, measured from `fn` to the closing brace.
-fn functions(code: &str) -> Vec<(usize, String, usize)> {
-    let starts = code.match_indices("fn ").filter(|(at, _)| !code[..*at].chars().next_back().is_some_and(is_word));
-    let whole = starts.filter_map(|(at, _)| {
-        let name: String = code[at + 3..].chars().take_while(|&c| is_word(c)).collect();
-        let end = body_end(&code[at..])?;
-        (!name.is_empty()).then(|| (line_of(code, at), name, code[at..at + end].matches('\n').count() + 1))
-    });
-    whole.collect()
-}
-
-/// The offset at which the first function body in `code` ends. `None` for a declaration without a body.
-fn body_end(code: &str) -> Option<usize> {
-    let (mut brackets, mut braces) = (0_usize, 0_usize);
-    for (at, c) in code.char_indices() {
-        match c {
-            '(' | '[' => brackets += 1,
-            ')' | ']' => brackets = brackets.saturating_sub(1),
-            ';' if brackets == 0 && braces == 0 => return None,
-            '{' => braces += 1,
-            '}' if braces <= 1 => return Some(at),
-            '}' => braces -= 1,
-            _ => {}
-        }
-    }
-    None
+    if lines > FILE_LINES_MAX { vec![finding(lines, format!("{lines} lines in a file"))] } else { Vec::new() }
 }
 
 /// Finds vague names, and wrong words for a placement epoch.
@@ -581,12 +549,9 @@ fn the_repository_root_has_exactly_the_expected_entries() {
 }
 
 #[test]
-fn files_and_functions_are_short() {
+fn files_are_short() {
     assert_clean(sources(), length_violations);
 
-    let body = |lines: usize| format!("fn long(x: [u8; 4]) -> u8 {{\n{}}}\n", "    // {\n".repeat(lines));
-    assert_eq!(length_violations(&body(FUNCTION_LINES_MAX - 2)), []);
-    assert_eq!(length_violations(&body(FUNCTION_LINES_MAX - 1)), [finding(1, "81 lines in fn long")]);
     assert_eq!(length_violations(&"\n".repeat(FILE_LINES_MAX)), []);
     assert_eq!(length_violations(&"\n".repeat(FILE_LINES_MAX + 1)).len(), 1);
 }

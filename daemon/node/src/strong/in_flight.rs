@@ -97,7 +97,7 @@ impl QuorumEngine {
     fn deferral_micros(&self, slot: Slot, key: &KeyName, proposal: &Proposal) -> Option<u64> {
         let is_commit = matches!(proposal.want, ProposalKind::Change(Change { act: Act::Settle(Settle { forward: true, .. }), .. }));
         // Any other daemon or task that resolves an intent does so because the intent blocks it.
-        if !is_commit || !self.turns.is_decided(key) || !self.contended_keys.has(key) || self.mutation == Some(Mutation::NoPipelining) {
+        if !is_commit || !self.turns.is_decided(key) || !self.contended_keys.has(key) || Mutation::NoPipelining.is_planted(self.mutation) {
             return None;
         }
         Some(DEFER_TRIPS * self.majority_micros(&*self.configuration(slot)?)?)

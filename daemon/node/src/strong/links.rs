@@ -227,7 +227,7 @@ impl QuorumEngine {
     /// Repeats on a new channel what the proposer sent on the previous one, or could not send (Q19). While another replica is down, each
     /// such request would otherwise cost its operation a step timeout.
     fn resend_to(&self, peer: NodeId, class: Traffic) {
-        if self.mutation == Some(Mutation::NoResend) {
+        if Mutation::NoResend.is_planted(self.mutation) {
             return;
         }
         let outputs = lock(&self.proposer).resend_to(peer);

@@ -24,7 +24,7 @@ impl QuorumEngine {
         }
         let mut proposer = lock(&self.proposer);
         proposer.set_round_trip_micros(farthest);
-        if self.mutation != Some(Mutation::FixedStep) {
+        if !Mutation::FixedStep.is_planted(self.mutation) {
             let step = micros(self.options.step).max(farthest.saturating_mul(STEP_TRIPS));
             self.step_micros.store(step, Ordering::Relaxed);
             proposer.set_step_micros(step);

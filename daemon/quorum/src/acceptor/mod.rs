@@ -181,7 +181,7 @@ impl<T> Acceptor<T> {
     }
 
     fn has_planted_bug(&self, mutation: Mutation) -> bool {
-        self.options.mutation == Some(mutation)
+        mutation.is_planted(self.options.mutation)
     }
 }
 

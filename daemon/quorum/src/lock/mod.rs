@@ -100,6 +100,6 @@ impl LockOptions {
     }
 
     fn has_planted_bug(&self, mutation: Mutation) -> bool {
-        self.mutation == Some(mutation)
+        mutation.is_planted(self.mutation)
     }
 }

@@ -179,7 +179,7 @@ fn acquire(
         return Err(Verdict::Refused(Refusal::LineFull));
     }
     let mut lock = held.clone();
-    let last = if context.mutation == Some(Mutation::LastComeFirstServed) { 0 } else { lock.line.len() };
+    let last = if Mutation::LastComeFirstServed.is_planted(context.mutation) { 0 } else { lock.line.len() };
     lock.line.insert(last, party.clone());
     Ok(NextRegister::new(Content::Lock(lock), Effect::Queued))
 }
@@ -192,7 +192,7 @@ fn leave(held: &Lock, session: SessionId, ended: &[SessionId], revision: Revisio
         return NextRegister::new(Content::Lock(lock), Effect::Left);
     }
     let Some(party) = line.next() else { return NextRegister::new(Content::Tombstone, Effect::Left) };
-    let token = if context.mutation == Some(Mutation::KeepTokenAtHandOver) { held.holder.token } else { Token(revision.0) };
+    let token = if Mutation::KeepTokenAtHandOver.is_planted(context.mutation) { held.holder.token } else { Token(revision.0) };
     let holder = Holder { party, token, since: context.now };
     NextRegister::new(Content::Lock(Lock { holder, line: line.collect() }), Effect::Left)
 }
@@ -214,7 +214,9 @@ impl SessionAct {
         };
         match self {
             Self::Begin { ttl_micros, lock } if !is_live => renewed(ttl_micros, lock),
-            Self::Renew { ttl_micros, lock } if is_live || context.mutation == Some(Mutation::ReviveSession) => renewed(ttl_micros, lock),
+            Self::Renew { ttl_micros, lock } if is_live || Mutation::ReviveSession.is_planted(context.mutation) => {
+                renewed(ttl_micros, lock)
+            }
             Self::End { begin } if is_live => Ok(NextRegister {
                 cancelled_request: unless_handled(current, Some(*begin), context),
                 ..NextRegister::new(Content::Tombstone, Effect::Ended)
@@ -228,7 +230,7 @@ impl SessionAct {
 /// Returns the request unless it is in the ring, which means that it has already been handled.
 fn unless_handled(current: Option<&Envelope>, request: Option<RequestId>, context: &DecisionContext) -> Option<RequestId> {
     let is_new = |id: &RequestId| current.is_none_or(|envelope| envelope.answered(*id).is_none());
-    request.filter(is_new).filter(|_| context.mutation != Some(Mutation::LeaveWithoutForgoing))
+    request.filter(is_new).filter(|_| !Mutation::LeaveWithoutForgoing.is_planted(context.mutation))
 }
 
 /// Cancels a request that has not arrived yet, by adding it to the ring (L6). The content is unchanged.

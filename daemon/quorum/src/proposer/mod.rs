@@ -465,7 +465,7 @@ impl Proposer {
     }
 
     fn has_planted_bug(&self, mutation: Mutation) -> bool {
-        self.options.mutation == Some(mutation)
+        mutation.is_planted(self.options.mutation)
     }
 
     fn fresh_round(&mut self) -> RoundId {

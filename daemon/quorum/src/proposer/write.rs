@@ -381,7 +381,8 @@ fn apply(running: &[PendingOperation], known: Option<&Arc<Envelope>>, context: &
                 let (verdict, changes) = decide(&mut register, change, context);
                 is_changed |= changes;
                 let is_refused = !matches!(verdict, Verdict::Applied { .. });
-                must_propose |= is_refused && proposal.may_have_earlier_accept() && context.mutation != Some(Mutation::ConfirmByReading);
+                must_propose |=
+                    is_refused && proposal.may_have_earlier_accept() && !Mutation::ConfirmByReading.is_planted(context.mutation);
                 match verdict {
                     // The request is also too old to look up: its earlier accept may have been chosen, and its ring entry may have expired.
                     Verdict::Refused(Refusal::TooOld) if proposal.left != AcceptSent::NOTHING => {

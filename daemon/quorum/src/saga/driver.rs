@@ -248,7 +248,7 @@ impl<R: Registers, S: Steps> SagaDriver<'_, R, S> {
         let (registers, now) = (self.registers, self.registers.now());
         let Some((expect, operation)) = act.operation(now) else { return Ok(None) };
         let next = Arc::new(self.with_lease(held.saga.after(StepOutcome::Done(bytes::Bytes::new()), now)));
-        let apart = self.options.mutation == Some(Mutation::StepApart);
+        let apart = Mutation::StepApart.is_planted(self.options.mutation);
         let record = Operation { key: self.id.record(), deed: TransactionAction::Record(Arc::clone(&next)) };
         let as_seen = Condition { key: self.id.record(), expect: Expect::Revision(held.revision) };
         let as_expected = Condition { key: operation.key.clone(), expect: expect.clone() };
@@ -311,7 +311,7 @@ impl<R: Registers, S: Steps> SagaDriver<'_, R, S> {
     async fn perform_with_retry(&self, saga: &Saga, way: StepWay, act: &[u8]) -> StepOutcome {
         let (mut tries, mut doubt) = (0, saga.doubt);
         loop {
-            let id = if self.options.mutation == Some(Mutation::ForgetSteps) { SagaId(self.registers.draw()) } else { self.id };
+            let id = if Mutation::ForgetSteps.is_planted(self.options.mutation) { SagaId(self.registers.draw()) } else { self.id };
             let outcome = self.steps.perform(act, StepRequest { saga: id, step: saga.at, way }).await;
             let why = match outcome {
                 StepOutcome::Done(_) | StepOutcome::Refused(_) => return outcome,

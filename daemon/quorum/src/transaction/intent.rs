@@ -135,7 +135,7 @@ pub(crate) fn check_intent_conflict(
             let will_be = (*content != Content::Tombstone).then_some(*becomes);
             expect.holds(found) || expect.holds(will_be)
         }
-        Intent::Read(_) => expect.holds(found) && context.mutation != Some(Mutation::IgnoreReaders),
+        Intent::Read(_) => expect.holds(found) && !Mutation::IgnoreReaders.is_planted(context.mutation),
     };
     if may_hold { Err(Refusal::Blocked(intent.attempts().to_vec())) } else { Ok(()) }
 }
@@ -187,13 +187,13 @@ fn admit(current: Option<&Envelope>, change: &Change, request: &PlaceIntent, con
     admit_time(change.id, context)?;
     let revision = current.map_or(Revision(0), |envelope| envelope.revision);
     let is_barred = current.is_some_and(|envelope| envelope.answered(request.by.request()).is_some());
-    if is_barred || revision != request.seen && context.mutation != Some(Mutation::LayOverChanges) {
+    if is_barred || revision != request.seen && !Mutation::LayOverChanges.is_planted(context.mutation) {
         return Err(Refusal::Precondition { found: Some(revision) });
     }
     match current.and_then(|envelope| envelope.intent.as_ref()) {
         // Only read intents can coexist on a key, up to the limit.
         Some(Intent::Read(readers)) if request.write.is_none() && readers.len() < context.bounds.readers => {}
-        Some(Intent::Read(_)) if context.mutation == Some(Mutation::IgnoreReaders) => {}
+        Some(Intent::Read(_)) if Mutation::IgnoreReaders.is_planted(context.mutation) => {}
         Some(intent) => return Err(Refusal::Blocked(intent.attempts().to_vec())),
         None => {}
     }
@@ -210,7 +210,7 @@ pub(crate) fn forbid_intent(register: &mut Option<Arc<Envelope>>, by: &Attempt, 
     let (id, effect) = (by.request(), Effect::Forgone);
     let revision = current.map_or(Revision(0), |envelope| envelope.revision);
     let is_known = current.is_some_and(|envelope| envelope.answered(id).is_some());
-    if !is_known && context.mutation != Some(Mutation::BarNothing) {
+    if !is_known && !Mutation::BarNothing.is_planted(context.mutation) {
         let envelope = Arc::make_mut(register.get_or_insert_with(|| Arc::new(empty_register(context.floor))));
         envelope.ring.push(Answered { id, revision, effect });
         return (Verdict::Applied { revision, effect }, true);
@@ -240,7 +240,7 @@ fn list_settled(envelope: &mut Envelope, id: RequestId, context: &DecisionContex
 pub(crate) fn settle(register: &mut Option<Arc<Envelope>>, id: RequestId, request: &Settle, context: &DecisionContext) -> (Verdict, bool) {
     let is_there = |envelope: &Arc<Envelope>| {
         let mut attempts = envelope.intent.iter().flat_map(Intent::attempts);
-        attempts.any(|by| by.is(&request.by) || context.mutation == Some(Mutation::SettleAnybody))
+        attempts.any(|by| by.is(&request.by) || Mutation::SettleAnybody.is_planted(context.mutation))
     };
     let Some(envelope) = register.as_mut().filter(|envelope| is_there(envelope)) else { return (Verdict::NothingThere, false) };
     let envelope = Arc::make_mut(envelope);

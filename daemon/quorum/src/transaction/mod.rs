@@ -99,7 +99,7 @@ impl Default for TransactionOptions {
 
 impl TransactionOptions {
     fn has_planted_bug(&self, mutation: Mutation) -> bool {
-        self.mutation == Some(mutation)
+        mutation.is_planted(self.mutation)
     }
 
     /// Whether a planted bug discards an intent without deciding its record first.

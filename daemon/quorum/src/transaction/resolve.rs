@@ -32,7 +32,7 @@ pub(super) fn record_status(record: Option<&Envelope>, by: &Attempt, mutation: O
     let Some((envelope, record)) = record.and_then(|envelope| Some((envelope, envelope.transaction()?))) else {
         return RecordStatus::Open(None);
     };
-    if record.nonce != by.nonce && mutation != Some(Mutation::NoNonce) {
+    if record.nonce != by.nonce && !Mutation::NoNonce.is_planted(mutation) {
         return RecordStatus::Decided(CommitDecision::Aborted);
     }
     match record.standing {
