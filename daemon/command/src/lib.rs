@@ -11,9 +11,13 @@
 //! A front end parses a request, authorizes it, validates it against its [`NamespaceView`], and passes a command to the [`Backend`]. It
 //! then encodes the result in its own protocol. This crate has no listener and encodes no responses.
 //!
+//! The node's other callers use it too: [`admin`] is for the admin API, and [`caches`] for the proxy.
+//!
 //! The documentation of these types uses the terms of the HTTP API, such as `ETag` and status codes. Every [`Refusal`] except
 //! [`Refusal::OutcomeUnknown`] guarantees that nothing was applied.
 
+pub mod admin;
+pub mod caches;
 mod command;
 mod lock;
 mod redis;

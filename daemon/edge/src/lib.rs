@@ -17,7 +17,7 @@
 //! - Output: a value with its receipt, or a problem (RFC 9457) with a stable type (`problem`). A 503 guarantees that nothing was applied.
 //!   After a 504 the outcome is unknown.
 //!
-//! [`Backend`], its commands and their results are defined in [`isochrone_command`], and re-exported here.
+//! [`Backend`] and [`Operator`], with their commands and results, are defined in [`isochrone_command`], and re-exported here.
 //!
 //! [`Api::handle`] and [`Admin::handle`] use no socket and only the clocks that are passed in, so the simulator can call them directly.
 //!
@@ -85,7 +85,6 @@ mod api;
 mod auth;
 mod body;
 mod budget;
-pub mod caches;
 mod connection;
 mod cors;
 mod deprecated;
@@ -104,20 +103,17 @@ mod listener;
 mod meter;
 mod namespaces;
 mod openapi;
-mod operator;
 mod outgoing_budget;
 mod path;
 mod plain;
 mod problem;
 mod protocol;
 mod range;
-mod replication;
 mod route;
 mod sendfile;
 mod sites;
 mod sockets;
 mod sse;
-mod strong;
 mod survey;
 mod system_clock;
 mod thread_load;
@@ -125,14 +121,23 @@ mod tls;
 mod trace;
 mod transport;
 mod unread_body;
-mod upgrade;
 mod upload;
+
+// These were released as part of this crate. `cargo-semver-checks` does not follow a re-export to another crate, so it gets their source.
+#[cfg(api_check)]
+#[path = "../../command/src/caches.rs"]
+pub mod caches;
+#[cfg(api_check)]
+#[path = "../../command/src/admin/mod.rs"]
+mod operator;
+#[cfg(not(api_check))]
+use isochrone_command::admin as operator;
+#[cfg(not(api_check))]
+pub use isochrone_command::caches;
 
 pub use accept::Drained;
 pub use admin::audit::{AuditActor, AuditLog, AuditRecord};
 pub use admin::certificates::CertificateOperator;
-pub use admin::enrollment::{EnrollError, EnrollRequest, Enrollment, EnrollmentOperator, JoinTarget, NewJoinToken};
-pub use admin::lifecycle::{DepartureOrder, DepartureProgress, LifecycleOperator, RenewalOrder, RenewalReport};
 pub use admin::{Admin, RenderMetrics};
 pub use api::{Api, WallClock};
 pub use auth::{Auth, Credential, Grant, LOCKS, MONITOR, Right, SAGAS, Scope, Token, TokenRejection, TokenVerifier};
@@ -152,22 +157,19 @@ pub use json::object as json_object;
 pub use limits::EdgeLimits;
 pub use listener::{AdminListener, ClientListener, ListenerOptions};
 pub use meter::{ConnectionMeter, describe, refused};
-pub use namespaces::NamespaceUsage;
 pub use operator::{
-    Applied, ApplyRequest, Check, CouncilView, HealthLevel, HealthSummary, KeyPlacement, MemberView, Operator, OperatorRefusal,
-    PlacementSummary, Reloaded, ReplicaView, ReplicationView, RoundTripsView, Status, StoreView,
-};
-pub use replication::{
-    Away, CopiesView, CopyStream, Divergence, PeerReplication, RepairFailure, RepairProgress, RepairRequest, ReplicationReport,
+    Applied, ApplyRequest, Away, Check, CopiesView, CopyStream, CouncilView, DepartureOrder, DepartureProgress, Divergence, EnrollError,
+    EnrollRequest, Enrollment, EnrollmentOperator, HealthLevel, HealthSummary, JoinTarget, KeyPlacement, LifecycleOperator, MemberRelease,
+    MemberView, NamespaceUsage, NewJoinToken, Operator, OperatorRefusal, PeerReplication, PlacementSummary, Reloaded, RenewalOrder,
+    RenewalReport, RepairFailure, RepairProgress, RepairRequest, ReplicaView, ReplicationReport, ReplicationView, RoundTripsView,
+    ServingState, Status, StoreView, StrongMoves, StrongOperations, StrongPlacement, StrongReport, UpgradeReport, UpgradeState,
 };
 pub use sendfile::FileOptions;
 pub use sites::SiteOperator;
 pub use sockets::ListenError;
-pub use strong::{StrongMoves, StrongOperations, StrongPlacement, StrongReport};
-pub use survey::{ClusterSurvey, PublicDaemon, PublicRegion, RegionList, ServingState};
+pub use survey::{ClusterSurvey, PublicDaemon, PublicRegion, RegionList};
 pub use tls::{Tls, TlsError};
 pub use trace::{RequestSpan, RequestTracer, TRACEPARENT};
-pub use upgrade::{MemberRelease, UpgradeReport, UpgradeState};
 pub use upload::RequestBody;
 
 /// Building blocks of listeners, for crates that serve something other than the API. They accept connections, spread them over threads,

@@ -10,26 +10,9 @@ use serde_json::{Value, json};
 
 use crate::api::json_line;
 use crate::body::ResponseBody;
+use crate::operator::ServingState;
 use crate::path::QueryParameters;
 use crate::problem::{ApiProblem, Kind};
-
-/// Whether clients should be sent to a daemon. The better states come first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ServingState {
-    /// It is healthy.
-    Serving,
-    /// It is connected but has not reported, because it runs an older release or has just started.
-    Unknown,
-    /// The reporting daemon cannot reach it, although a client might.
-    Unreachable,
-    /// It is partitioned from a quorum of most replica sets. It still serves the caching proxy and eventual keys.
-    CutOff,
-    /// It is about to stop, or to leave the cluster.
-    Draining,
-    /// A check of `/readyz` fails.
-    NotReady,
-}
 
 /// A daemon as the public `/v1/regions` shows it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use isochrone_command::caches::CacheHook;
 use isochrone_council::{Council, Wire, WireError};
-use isochrone_edge::caches::CacheHook;
 use isochrone_gossip::{Call, Channel, Mesh, PeerBytes, PeerIdentity, Refused, Service, ServiceId};
 use isochrone_ident::{NodeId, lock};
 use tokio::time::Instant;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use isochrone_command::caches::{CacheHook, ClusterOptions, ClusterParts};
 use isochrone_council::{Council, CouncilOptions, Member};
-use isochrone_edge::caches::{CacheHook, ClusterOptions, ClusterParts};
 use isochrone_gossip::{Mesh, MeshOptions, PeerIdentity, Sockets};
 use isochrone_ident::{Epoch, NodeId, Zone, lock};
 use isochrone_placement::Capacity;
@@ -259,7 +259,7 @@ impl Node {
     /// Whether all readiness checks pass.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        isochrone_edge::Operator::checks(self).iter().all(|check| check.ok)
+        isochrone_command::admin::Operator::checks(self).iter().all(|check| check.ok)
     }
 
     /// A receiver that changes when the node's view of the cluster does.

@@ -124,12 +124,11 @@ pub(crate) const MEMBERS: &[Member] = &[
     Member {
         path: "daemon/node",
         package: "isochrone-node",
-        // Not the proxy: the two meet through `isochrone_edge::caches`, and compile in parallel.
+        // No listener and no proxy: they meet the node through `isochrone_command`, and compile in parallel with it.
         imports: &[
             "isochrone-command",
             "isochrone-config",
             "isochrone-council",
-            "isochrone-edge",
             "isochrone-gossip",
             "isochrone-placement",
             "isochrone-quorum",

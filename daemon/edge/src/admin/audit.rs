@@ -139,14 +139,3 @@ impl Admin {
         Ok(self.json_lines(events, identity))
     }
 }
-
-impl crate::Applied {
-    /// The revision and the changes. Origins come last, so that a long list cannot push a token's change out of the log.
-    #[must_use]
-    pub fn audit_details(&self) -> Vec<String> {
-        let mut lines: Vec<_> = self.changes.iter().filter(|line| line.starts_with(['+', '-', '~'])).cloned().collect();
-        lines.sort_by_key(|line| line[1..].starts_with(" origin "));
-        lines.insert(0, format!("revision {}", self.revision));
-        lines
-    }
-}

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use super::AdminTarget;
 use crate::api::forbidden;
 use crate::auth::{ClientIdentity, Right};
+use crate::operator::ReplicationReport;
 use crate::problem::ApiProblem;
-use crate::replication::ReplicationReport;
 
 /// Replaces an error message that may quote a key or a URL.
 const HIDDEN_REASON: &str = "the reason is shown only to admin tokens";

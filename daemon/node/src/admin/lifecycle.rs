@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use isochrone_edge::{
+use isochrone_command::admin::{
     DepartureOrder, DepartureProgress, EnrollError, EnrollRequest, Enrollment, EnrollmentOperator, JoinTarget, LifecycleOperator,
     NewJoinToken, OperatorRefusal, RenewalOrder, RenewalReport,
 };

@@ -6,7 +6,7 @@ pub(crate) mod lifecycle;
 mod survey;
 
 use futures_util::future::BoxFuture;
-use isochrone_edge::{
+use isochrone_command::admin::{
     Applied, ApplyRequest, Check, KeyPlacement, MemberView, Operator, OperatorRefusal, Reloaded, RepairProgress, RepairRequest,
     ReplicationReport, RoundTripsView, Status, StrongReport,
 };
@@ -26,7 +26,7 @@ impl Operator for Node {
         self.components.operator.readiness()
     }
 
-    fn health(&self) -> Option<isochrone_edge::HealthSummary> {
+    fn health(&self) -> Option<isochrone_command::admin::HealthSummary> {
         Some(self.components.operator.health())
     }
 
@@ -106,7 +106,7 @@ impl Operator for Node {
         })
     }
 
-    fn lifecycle(&self) -> Option<&dyn isochrone_edge::LifecycleOperator> {
+    fn lifecycle(&self) -> Option<&dyn isochrone_command::admin::LifecycleOperator> {
         Some(self)
     }
 
@@ -117,11 +117,11 @@ impl Operator for Node {
         })
     }
 
-    fn upgrade(&self) -> BoxFuture<'_, Result<isochrone_edge::UpgradeReport, OperatorRefusal>> {
+    fn upgrade(&self) -> BoxFuture<'_, Result<isochrone_command::admin::UpgradeReport, OperatorRefusal>> {
         Box::pin(async { Ok(self.components.membership.formats.survey(&self.components.local.mesh, &self.components.local.council).await) })
     }
 
-    fn finish_upgrade(&self) -> BoxFuture<'_, Result<isochrone_edge::UpgradeReport, OperatorRefusal>> {
+    fn finish_upgrade(&self) -> BoxFuture<'_, Result<isochrone_command::admin::UpgradeReport, OperatorRefusal>> {
         Box::pin(self.components.membership.formats.finish(&self.components.local.mesh, &self.components.local.council))
     }
 
@@ -137,7 +137,7 @@ impl Operator for Node {
         Ok(self.components.strong_path.strong_report())
     }
 
-    fn namespaces(&self) -> Vec<isochrone_edge::NamespaceUsage> {
+    fn namespaces(&self) -> Vec<isochrone_command::admin::NamespaceUsage> {
         self.components.operator.namespace_usage()
     }
 

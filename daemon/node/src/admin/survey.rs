@@ -4,8 +4,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use isochrone_command::admin::{HealthSummary, ServingState};
 use isochrone_council::Member;
-use isochrone_edge::{HealthSummary, ServingState};
 use isochrone_gossip::{Call, CallError, Mesh};
 use isochrone_ident::{NodeId, lock};
 

@@ -1,7 +1,7 @@
 //! Why a step of a backup or a restore failed.
 
 use isochrone_command::Refusal;
-use isochrone_edge::OperatorRefusal;
+use isochrone_command::admin::OperatorRefusal;
 use isochrone_gossip::CallError;
 use isochrone_ident::{Key, Namespace, NodeId, Slot};
 use isochrone_store::{ReadError, WriteError};

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use isochrone_edge::caches::{CacheHook, PeerChannel};
+use isochrone_command::caches::{CacheHook, PeerChannel};
 use isochrone_gossip::{Channel, ChannelReceiver, ChannelSender};
 
 pub(super) struct MeshChannel(pub(super) Channel);

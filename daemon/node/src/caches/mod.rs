@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use isochrone_command::caches::{CacheHook, CacheMember, CachePeers, ClusterOptions, ClusterParts, PeerChannel, PeerFault};
 use isochrone_command::{Datum, Level, TypedRead};
-use isochrone_edge::caches::{CacheHook, CacheMember, CachePeers, ClusterOptions, ClusterParts, PeerChannel, PeerFault};
 use isochrone_gossip::{Call, CallError, Refused, Traffic};
 use isochrone_ident::{Incarnation, Key, Kind, Namespace, NodeId, lock};
 use isochrone_store::{Durability, FactKey, ReadError, WriteSet};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use isochrone_edge::ReplicaView;
+use isochrone_command::admin::ReplicaView;
 use isochrone_gossip::Liveness;
 use isochrone_ident::NodeId;
 use tokio::time::Instant;

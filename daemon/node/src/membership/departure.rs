@@ -14,8 +14,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use isochrone_command::admin::{DepartureOrder, DepartureProgress, OperatorRefusal};
 use isochrone_council::Council;
-use isochrone_edge::{DepartureOrder, DepartureProgress, OperatorRefusal};
 use isochrone_gossip::{Call, CallError, Mesh, Refused};
 use isochrone_ident::{NodeId, lock};
 use isochrone_replica::Delivery;

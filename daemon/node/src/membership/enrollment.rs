@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use isochrone_edge::{EnrollError, EnrollRequest, Enrollment, JoinTarget, NewJoinToken, OperatorRefusal, Token};
+use isochrone_command::admin::{EnrollError, EnrollRequest, Enrollment, JoinTarget, NewJoinToken, OperatorRefusal};
 use isochrone_gossip::certs::BACKDATED;
 use isochrone_gossip::{PeerIdentity, SealKey, SealedIssuer, SignError};
 use isochrone_ident::NodeId;
 use isochrone_quorum::Registers;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 use super::renewal::{RenewalContext, RenewalError};
 
@@ -78,7 +79,7 @@ impl<R: Registers> RenewalContext<'_, R> {
         let stored = self.read_secret(JOIN_TOKEN).await.map_err(OperatorRefusal::from)?;
         let stored = stored.and_then(|bytes| serde_json::from_slice::<StoredJoinToken>(&bytes).ok());
         // Hashes are compared, so the time that it takes reveals nothing about the secret.
-        let presented = STANDARD.encode(Token::hash(secret));
+        let presented = STANDARD.encode(Sha256::digest(secret.as_bytes()));
         let token = stored.filter(|token| token.sha256 == presented).ok_or(EnrollError::UnknownToken)?;
         if self.now_seconds() >= token.expires_at {
             return Err(EnrollError::Expired);

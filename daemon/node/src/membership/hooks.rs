@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use isochrone_command::admin::Reloaded;
 use isochrone_config::{ClusterSpec, OriginSpec};
-use isochrone_edge::Reloaded;
 
 use crate::cluster::clock::SteadyClock;
 use crate::cluster::emulate::EmulatedNetwork;

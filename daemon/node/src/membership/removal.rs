@@ -15,9 +15,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use isochrone_command::admin::{DepartureProgress, OperatorRefusal};
 use isochrone_config::Retention;
 use isochrone_council::{ClusterState, Command, Council, ProposeError, Refusal};
-use isochrone_edge::{DepartureProgress, OperatorRefusal};
 use isochrone_gossip::{Call, Mesh, PeerBytes, Traffic};
 use isochrone_ident::{NodeId, Slot, lock};
 use isochrone_replica::Delivery;

@@ -10,8 +10,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use isochrone_command::admin::{OperatorRefusal, RenewalOrder, RenewalReport};
 use isochrone_council::Council;
-use isochrone_edge::{OperatorRefusal, RenewalOrder, RenewalReport};
 use isochrone_gossip::certs::{self, IssueError};
 use isochrone_gossip::{AdoptError, Call, CallError, Mesh, PeerIdentity, Refused, RenewalKey, SealKey, SealedIssuer, SignError};
 use isochrone_ident::{Key, Namespace, NodeId};

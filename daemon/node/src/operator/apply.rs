@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use isochrone_command::admin::{Applied, ApplyRequest, OperatorRefusal};
 use isochrone_config::{Change, ClusterSpec, Scope};
 use isochrone_council::{ClusterFile, Command, Member, ProposeError, Refusal};
-use isochrone_edge::{Applied, ApplyRequest, OperatorRefusal};
 use isochrone_ident::Namespace;
 use serde_json::Value;
 

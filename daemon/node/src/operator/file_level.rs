@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use isochrone_command::admin::OperatorRefusal;
 use isochrone_config::ClusterSpec;
 use isochrone_council::Member;
-use isochrone_edge::OperatorRefusal;
 use isochrone_gossip::{Call, CallError, Liveness};
 use isochrone_ident::NodeId;
 use tokio::time::{Instant, sleep};

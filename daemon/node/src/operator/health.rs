@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use isochrone_command::Refusal;
+use isochrone_command::admin::{Check, HealthLevel, HealthSummary, ServingState};
 use isochrone_council::Member;
-use isochrone_edge::{Check, HealthLevel, HealthSummary, ServingState};
 use isochrone_ident::{Hlc, Slot, lock};
 
 use crate::membership::bootstrap;

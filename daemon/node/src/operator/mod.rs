@@ -12,11 +12,11 @@ mod usage;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use isochrone_config::Mode;
-use isochrone_council::Role;
-use isochrone_edge::{
+use isochrone_command::admin::{
     CouncilView, KeyPlacement, MemberView, OperatorRefusal, PlacementSummary, ReplicationView, RoundTripsView, StoreView,
 };
+use isochrone_config::Mode;
+use isochrone_council::Role;
 use isochrone_ident::{Key, Namespace, NodeId, Slot, lock};
 use isochrone_placement::Phase;
 use isochrone_store::Store;

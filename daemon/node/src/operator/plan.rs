@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
+use isochrone_command::admin::OperatorRefusal;
 use isochrone_config::{Change as FileChange, REPLICAS_MAX};
 use isochrone_council::ClusterState;
-use isochrone_edge::OperatorRefusal;
 use isochrone_ident::{NodeId, Region, Slot, Zone};
 use isochrone_placement::{Candidate, Capacity, Class, Plan, compute, plan};
 use serde_json::{Value, json};

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use isochrone_command::admin::OperatorRefusal;
 use isochrone_council::Member;
-use isochrone_edge::OperatorRefusal;
 use isochrone_gossip::CallError;
 use isochrone_ident::Namespace;
 use isochrone_quorum::sagas_namespace;

@@ -6,7 +6,7 @@ use std::sync::{Mutex, OnceLock};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use isochrone_edge::HealthSummary;
+use isochrone_command::admin::HealthSummary;
 use isochrone_gossip::{CallError, Refused, ServiceId};
 
 /// The peer service that returns a daemon's report. Older releases reject it.

@@ -1,7 +1,7 @@
 //! How much of each budget is in use, and by which namespace.
 
+use isochrone_command::admin::{HealthLevel, HealthSummary, NamespaceUsage};
 use isochrone_config::{Mode, NamespaceSpec, Retention};
-use isochrone_edge::{HealthLevel, HealthSummary, NamespaceUsage};
 use isochrone_store::internal::ReplicaStore;
 
 use super::AdminService;

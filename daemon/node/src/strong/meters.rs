@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use isochrone_edge::StrongOperations;
+use isochrone_command::admin::StrongOperations;
 use isochrone_quorum::{Began, Failure, Outcome};
 use metrics::{Counter, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, histogram};
 

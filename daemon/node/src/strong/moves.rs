@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use isochrone_command::admin::StrongMoves;
 use isochrone_council::{Command, Role, SlotClass};
-use isochrone_edge::StrongMoves;
 use isochrone_ident::{Slot, lock};
 use isochrone_quorum::{
     Answer, Configuration, KeyName, MoveOutput, Mover, MoverOptions, Phase, Proposal, ProposalKind, Requester, RoundId,

@@ -1,7 +1,7 @@
 //! Status and placement reports of the strong path, for operators.
 
+use isochrone_command::admin::{KeyPlacement, StrongMoves, StrongPlacement, StrongReport};
 use isochrone_council::Role;
-use isochrone_edge::{KeyPlacement, StrongMoves, StrongPlacement, StrongReport};
 use isochrone_ident::{Key, Namespace, Slot, lock};
 
 use super::QuorumEngine;

@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use isochrone_command::admin::{OperatorRefusal, UpgradeReport, UpgradeState};
 use isochrone_council::{Council, CouncilId};
-use isochrone_edge::{OperatorRefusal, UpgradeReport, UpgradeState};
 use isochrone_gossip::{Call, CallError, Mesh, PeerBytes, Refused};
 use isochrone_ident::{NodeId, WallClock, WallMicros, lock};
 use isochrone_store::internal::ReplicaStore;

@@ -1,7 +1,7 @@
 //! Builds the report of `isochrone upgrade status`.
 
+use isochrone_command::admin::{MemberRelease, UpgradeReport, UpgradeState};
 use isochrone_council::Member;
-use isochrone_edge::{MemberRelease, UpgradeReport, UpgradeState};
 
 use super::PeerRelease;
 use crate::cluster::format::FORMAT_MAX;

@@ -1,6 +1,6 @@
 //! The messages of [`DEPARTURE`](super::DEPARTURE).
 
-use isochrone_edge::{DepartureOrder, DepartureProgress, OperatorRefusal};
+use isochrone_command::admin::{DepartureOrder, DepartureProgress, OperatorRefusal};
 use serde::{Deserialize, Serialize};
 
 /// An operator's command to the receiver.

@@ -35,7 +35,7 @@ mod serve;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use isochrone_edge::{CopiesView, CopyStream};
+use isochrone_command::admin::{CopiesView, CopyStream};
 use isochrone_ident::{Hlc, NodeId, Slot, lock};
 use isochrone_replica::{CopyTicket, Opening, copy_age_ms};
 use isochrone_store::Changed;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use isochrone_command::admin::{Away, Divergence, PeerReplication, ReplicationReport};
 use isochrone_config::Retention;
-use isochrone_edge::{Away, Divergence, PeerReplication, ReplicationReport};
 use isochrone_gossip::Liveness;
 use isochrone_ident::{Hlc, Namespace, NodeId, Slot, lock};
 use isochrone_replica::Sequence;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use isochrone_command::admin::{OperatorRefusal, RepairFailure, RepairProgress, RepairRequest};
 use isochrone_config::Retention;
-use isochrone_edge::{OperatorRefusal, RepairFailure, RepairProgress, RepairRequest};
 use isochrone_gossip::CallError;
 use isochrone_ident::{Hlc, Namespace, NodeId, Slot};
 use tokio::sync::{OwnedSemaphorePermit, watch};

@@ -151,7 +151,7 @@ pub struct Away {
 impl ReplicationReport {
     /// Fills in `concerns`.
     #[must_use]
-    pub(crate) fn with_concerns(mut self) -> Self {
+    pub fn with_concerns(mut self) -> Self {
         self.concerns = self.concerns_found();
         self
     }

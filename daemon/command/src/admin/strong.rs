@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::operator::ReplicaView;
+use super::operator::ReplicaView;
 
 /// The reporting daemon's view of strong keys: `GET /v1/admin/strong`. Operations are counted since it started.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -79,7 +79,7 @@ pub struct StrongPlacement {
 impl StrongReport {
     /// Fills in `concerns`.
     #[must_use]
-    pub(crate) fn with_concerns(mut self) -> Self {
+    pub fn with_concerns(mut self) -> Self {
         let full =
             self.is_full.then(|| "the strong store's disk is full: strong writes wait for free space, and then fail with 503".to_owned());
         let waits = self.forgetting_waits_for.iter().map(|replica| {

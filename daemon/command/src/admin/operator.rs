@@ -9,8 +9,8 @@ use isochrone_ident::{Key, Namespace, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::replication::{RepairProgress, RepairRequest, ReplicationReport};
-use crate::strong::StrongReport;
+use super::replication::{RepairProgress, RepairRequest, ReplicationReport};
+use super::strong::StrongReport;
 
 /// One readiness check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +42,24 @@ pub struct HealthSummary {
     pub level: HealthLevel,
     /// What is wrong, and what to do.
     pub sentence: String,
+}
+
+/// Whether clients should be sent to a daemon. The better states come first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ServingState {
+    /// It is healthy.
+    Serving,
+    /// It is connected but has not reported, because it runs an older release or has just started.
+    Unknown,
+    /// The reporting daemon cannot reach it, although a client might.
+    Unreachable,
+    /// It is partitioned from a quorum of most replica sets. It still serves the caching proxy and eventual keys.
+    CutOff,
+    /// It is about to stop, or to leave the cluster.
+    Draining,
+    /// A check of `/readyz` fails.
+    NotReady,
 }
 
 /// A member as this daemon sees it.
@@ -223,6 +241,17 @@ pub struct Applied {
     pub plan: Option<serde_json::Value>,
 }
 
+impl Applied {
+    /// The revision and the changes. Origins come last, so that a long list cannot push a token's change out of the log.
+    #[must_use]
+    pub fn audit_details(&self) -> Vec<String> {
+        let mut lines: Vec<_> = self.changes.iter().filter(|line| line.starts_with(['+', '-', '~'])).cloned().collect();
+        lines.sort_by_key(|line| line[1..].starts_with(" origin "));
+        lines.insert(0, format!("revision {}", self.revision));
+        lines
+    }
+}
+
 /// What a reload did.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Reloaded {
@@ -328,7 +357,7 @@ pub trait Operator: Send + Sync + 'static {
     fn reload(&self) -> BoxFuture<'_, Result<Reloaded, OperatorRefusal>>;
 
     /// The part that decommissions members and renews certificates, if there is one.
-    fn lifecycle(&self) -> Option<&dyn crate::LifecycleOperator> {
+    fn lifecycle(&self) -> Option<&dyn super::LifecycleOperator> {
         None
     }
 
@@ -344,17 +373,17 @@ pub trait Operator: Send + Sync + 'static {
     }
 
     /// Asks every member which release it runs.
-    fn upgrade(&self) -> BoxFuture<'_, Result<crate::UpgradeReport, OperatorRefusal>> {
+    fn upgrade(&self) -> BoxFuture<'_, Result<super::UpgradeReport, OperatorRefusal>> {
         Box::pin(std::future::ready(Err(OperatorRefusal::NotBuilt("a report on upgrades".to_owned()))))
     }
 
     /// Lets every member write this release's formats. Fails with [`OperatorRefusal::Conflict`] while a member cannot, or does not respond.
-    fn finish_upgrade(&self) -> BoxFuture<'_, Result<crate::UpgradeReport, OperatorRefusal>> {
+    fn finish_upgrade(&self) -> BoxFuture<'_, Result<super::UpgradeReport, OperatorRefusal>> {
         Box::pin(std::future::ready(Err(OperatorRefusal::NotBuilt("finishing an upgrade".to_owned()))))
     }
 
     /// Reports the usage of each namespace.
-    fn namespaces(&self) -> Vec<crate::NamespaceUsage> {
+    fn namespaces(&self) -> Vec<super::NamespaceUsage> {
         Vec::new()
     }
 
