@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use http::Uri;
 
-use crate::origin_rules::BrokenRule;
+use crate::table_rules::BrokenRule;
 use crate::value::{Row, Secret};
 
 /// The shortest key for signed URLs. A shorter one could be guessed offline from one link.

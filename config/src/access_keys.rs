@@ -1,8 +1,6 @@
 //! The settings for access control, CORS and security headers. An origin sets them, and a rule replaces them for some requests.
 
-use crate::kind::Kind;
-use crate::node_keys::{HOUR, span};
-use crate::schema::{KeySpec, joined};
+use crate::key_spec::{HOUR, KeySpec, Kind, joined, span};
 use crate::shape::Shape;
 use crate::token_keys::GRANT;
 use crate::units::Span;
@@ -127,7 +125,7 @@ static FORWARD: &[KeySpec] = &[
         .default("5s"),
 ];
 
-static ACCESS: &[KeySpec] = &[
+pub(crate) static ACCESS: &[KeySpec] = &[
     KeySpec::new("mode", Kind::Choice(&["off"]), "Needs no credentials. access = \"off\" in a rule opens part of a protected site.")
         .example("off"),
     KeySpec::new("jwt", Kind::Table { fields: &JWT, short: None }, "Requires a JWT, signed with RS256, ES256 or EdDSA.")
@@ -150,7 +148,7 @@ static ACCESS: &[KeySpec] = &[
     .default("false"),
 ];
 
-static CORS: &[KeySpec] = &[
+pub(crate) static CORS: &[KeySpec] = &[
     KeySpec::new("origins", Kind::OneOrMore { item: &WEB_ORIGIN, max: 256 }, "The web origins whose scripts may read responses.")
         .required()
         .example("https://app.example"),
@@ -163,7 +161,7 @@ static CORS: &[KeySpec] = &[
         .default("10min"),
 ];
 
-static SECURITY_HEADERS: &[KeySpec] = &[
+pub(crate) static SECURITY_HEADERS: &[KeySpec] = &[
     KeySpec::new("on", Kind::Bool, "Whether these headers and X-Content-Type-Options: nosniff are added.").default("true"),
     KeySpec::new(
         "hsts",
@@ -175,27 +173,6 @@ static SECURITY_HEADERS: &[KeySpec] = &[
     KeySpec::new("frame_options", Kind::Choice(&["SAMEORIGIN", "DENY", "off"]), "X-Frame-Options.").default("SAMEORIGIN"),
     KeySpec::new("referrer_policy", Kind::Text(Shape::FieldValue), "Referrer-Policy.").default("strict-origin-when-cross-origin"),
     KeySpec::new("content_security_policy", Kind::Text(Shape::FieldValue), "Content-Security-Policy.").example("default-src 'self'"),
-];
-
-pub(crate) const ACCESS_OF_ROUTE: &[KeySpec] = &[
-    KeySpec::new(
-        "access",
-        Kind::Table { fields: ACCESS, short: Some("mode") },
-        "The credentials that a request needs, also for a cache hit. Set one of jwt, signed_url, basic and forward.",
-    )
-    .example("{ forward = \"http://login.internal:4180/\" }"),
-    KeySpec::new(
-        "cors",
-        Kind::Table { fields: CORS, short: None },
-        "Cross-origin resource sharing. The proxy responds to preflight requests, and replaces the origin's Access-Control headers.",
-    )
-    .example("{ origins = [\"https://app.example\"] }"),
-    KeySpec::new(
-        "security_headers",
-        Kind::Table { fields: SECURITY_HEADERS, short: Some("on") },
-        "Security headers for responses that do not have them yet.",
-    )
-    .example("true"),
 ];
 
 pub(crate) static CLIENT_CERTIFICATES: &[KeySpec] = &[

@@ -6,8 +6,8 @@ use isochrone_ident::{Key, Namespace};
 
 use crate::access::url_rule;
 use crate::acme_keys::LETS_ENCRYPT;
-use crate::origin_rules::BrokenRule;
 use crate::shape::SET_SCHEME;
+use crate::table_rules::BrokenRule;
 use crate::value::{Row, Secret};
 
 /// `[acme]` in the cluster file.

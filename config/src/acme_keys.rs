@@ -5,9 +5,8 @@ use std::path::PathBuf;
 use serde::Deserialize;
 
 use crate::access_keys::URL;
-use crate::kind::Kind;
-use crate::node_keys::{HOUR, span};
-use crate::schema::{KeySpec, Section, joined};
+use crate::key_spec::{HOUR, KeySpec, Kind, joined, span};
+use crate::schema::Section;
 use crate::shape::Shape;
 use crate::units::Span;
 

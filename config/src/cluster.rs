@@ -1,6 +1,9 @@
 //! The cluster file: the settings that all daemons share.
 
+pub(crate) mod changes;
+pub(crate) mod deprecated;
 mod file_level;
+mod preset_expansion;
 mod sections;
 mod services;
 mod site_source;
@@ -14,19 +17,19 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster_keys::CLUSTER;
-use crate::deprecated::SiteCopies;
 use crate::hidden_origins::{fit, hide_origins, plain_text, without_origins};
 use crate::layers::merge;
 use crate::node::deserialization_failed;
 use crate::origin_rules::origin_problems;
-use crate::presets::with_preset;
 use crate::problem::{Fault, Origin, Problem, Problems};
-use crate::site::{ListedSite, SiteList};
+use crate::site_list::{ListedSite, SiteList};
 use crate::strict::{CLUSTER_FILE_BYTES_MAX, ParsedSource, SecretFiles, read_file, read_text_within};
 use crate::token::Token;
 use crate::units::{ByteSize, Span};
 use crate::value::{Row, Value};
 use crate::written_origin::site_of;
+use deprecated::SiteCopies;
+use preset_expansion::with_preset;
 use sections::{SectionedFile, inline_files};
 pub use services::JwtToken;
 use services::ServiceSettings;

@@ -2,9 +2,9 @@
 
 use crate::access_keys::JWT_TOKEN;
 use crate::acme_keys::ACME;
-use crate::kind::Kind;
+use crate::key_spec::{KeySpec, Kind};
 use crate::origin_keys::ORIGIN;
-use crate::schema::{KeySpec, Schema, Section};
+use crate::schema::{Schema, Section};
 use crate::shape::Shape;
 use crate::token_keys::TOKEN;
 use crate::units::{ByteSize, Span};

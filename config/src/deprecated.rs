@@ -15,17 +15,12 @@ use std::time::Duration;
 
 use crate::access::{AccessSpec, ClientCertificateSpec, CorsSpec};
 use crate::acme::SiteAcmeSpec;
-use crate::cluster::ClusterSpec;
 use crate::origin::{
     CacheKeySpec, CacheProfile, HealthSpec, Isolation, PurgeSpec, RateLimitSpec, SetCookieSpec, TransferSpec, UpstreamSpec,
 };
 use crate::route::{EsiMode, RouteSettings};
 use crate::site::{Conditions, Rule, Site};
 use crate::units::ByteSize;
-
-/// The former name of [`crate::Retention`]. It is a re-export, because a type alias cannot replace an enum in every use.
-#[doc(hidden)]
-pub use crate::Retention as Keeping;
 
 /// A part of a [`Site`], which replaces it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -241,7 +236,7 @@ pub struct SiteSpec {
 
 impl SiteSpec {
     /// `origin` on its own. It cannot express access control, so it refuses the requests that would need credentials.
-    fn closed_origin(&self) -> OriginSpec {
+    pub(crate) fn closed_origin(&self) -> OriginSpec {
         let needs_credentials = |route: &RouteExtensions| route.access.as_ref().map(|access| access.method.is_some());
         let is_site_protected = needs_credentials(&self.route) == Some(true);
         let mut origin = self.origin.clone();
@@ -288,7 +283,7 @@ pub struct SharedSite {
 
 impl SharedSite {
     /// The settings with the current line numbers.
-    fn with_current_lines(&self) -> Arc<SiteSpec> {
+    pub(crate) fn with_current_lines(&self) -> Arc<SiteSpec> {
         let mut spec = Arc::clone(&self.spec);
         // Only the site's own rules have lines, and they come before a preset's.
         if self.line_shift != 0 && spec.origin.rules.first().is_some_and(|rule| rule.line.is_some()) {
@@ -363,54 +358,6 @@ impl RouteExtensions {
 
 /// A site as a [`SiteSpec`], built on first use and shared between versions of the file.
 pub(crate) type ReleasedSite = Arc<OnceLock<Arc<SiteSpec>>>;
-
-/// The results of [`ClusterSpec::sites`] and [`ClusterSpec::origins`], built on first use. They follow from the site list, so equality
-/// ignores them.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct SiteCopies {
-    shared: OnceLock<Vec<SharedSite>>,
-    sites: OnceLock<Vec<Arc<SiteSpec>>>,
-    origins: OnceLock<Vec<OriginSpec>>,
-}
-
-impl PartialEq for SiteCopies {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for SiteCopies {}
-
-impl ClusterSpec {
-    /// The sites behind the caching proxy, in file order.
-    #[deprecated(note = "use `site_list`")]
-    #[must_use]
-    pub fn sites(&self) -> &[Arc<SiteSpec>] {
-        self.copies.sites.get_or_init(|| self.converted_sites().map(|site| site.with_current_lines()).collect())
-    }
-
-    /// The same sites, with the line numbers that they were parsed with.
-    #[deprecated(note = "use `site_list`")]
-    #[must_use]
-    pub fn shared_sites(&self) -> &[SharedSite] {
-        self.copies.shared.get_or_init(|| self.converted_sites().collect())
-    }
-
-    /// The [`SiteSpec::origin`] of each site, which lacks the settings in [`RouteExtensions`]. Whatever needs credentials or a client
-    /// certificate has `respond = 403` here. So has a rule whose conditions or upstreams a [`RuleSpec`] cannot hold.
-    #[deprecated(note = "use `site_list`: these origins have no access control, so their protected paths respond with 403")]
-    #[must_use]
-    pub fn origins(&self) -> &[OriginSpec] {
-        self.copies.origins.get_or_init(|| self.converted_sites().map(|site| site.with_current_lines().closed_origin()).collect())
-    }
-
-    fn converted_sites(&self) -> impl Iterator<Item = SharedSite> {
-        self.sites.0.iter().map(|listed| SharedSite {
-            spec: Arc::clone(listed.released.get_or_init(|| Arc::new(SiteSpec::from(&*listed.site)))),
-            line_shift: listed.line_shift,
-        })
-    }
-}
 
 impl From<&Site> for SiteSpec {
     fn from(site: &Site) -> Self {

@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use crate::kind::Kind;
-use crate::schema::{KeySpec, Reload, Schema};
+use crate::key_spec::{KeySpec, Kind, Reload};
+use crate::schema::Schema;
 use crate::value::from_text;
 
 /// The column at which comments wrap.

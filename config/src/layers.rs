@@ -6,8 +6,9 @@ use std::path::Path;
 use config::{Config, ConfigError, Environment, Map, Source};
 use serde::de::DeserializeOwned;
 
+use crate::key_spec::{KeySpec, env_name};
 use crate::problem::{Fault, Origin, Problem};
-use crate::schema::{KeySpec, Schema, env_name};
+use crate::schema::Schema;
 use crate::strict::{ParsedSource, SourceValues, SourcedValue, defaults, read_override};
 use crate::value::{Value, from_text};
 

@@ -4,9 +4,8 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 
-use crate::kind::Kind;
-use crate::node_keys::{HOUR, span};
-use crate::schema::{KeySpec, Section};
+use crate::key_spec::{HOUR, KeySpec, Kind, span};
+use crate::schema::Section;
 use crate::shape::Shape;
 use crate::units::Span;
 

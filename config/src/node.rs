@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use crate::key_spec::Reload;
 use crate::layers::{MergedLayers, merge, read_env, read_flags};
 use crate::memory_budgets::machine_defaults;
 use crate::node_keys::NODE;
-use crate::problem::{Origin, Problem, Problems};
+use crate::problem::{Fault, Origin, Problem, Problems};
 use crate::rules::RULES;
-use crate::schema::Reload;
 use crate::settings::NodeSettings;
 use crate::show::Effective;
 use crate::strict::{ParsedSource, SecretFiles, SourceValues, read_file, read_text};
@@ -134,12 +134,7 @@ fn split_repeated_tables(text: &str) -> [String; 2] {
 
 /// The fallback error for failed deserialization. [`MergedLayers::deserialize`] records the real cause, so this is never the only problem.
 pub(crate) fn deserialization_failed() -> Problem {
-    Problem {
-        origin: Origin::Default,
-        key: String::new(),
-        value: None,
-        fault: crate::Fault::Rule("could not load the settings".to_owned()),
-    }
+    Problem { origin: Origin::Default, key: String::new(), value: None, fault: Fault::Rule("could not load the settings".to_owned()) }
 }
 
 fn check_rules(merged: &mut MergedLayers, settings: &NodeSettings) {

@@ -1,9 +1,9 @@
 //! The schema of the node file.
 
-use crate::kind::Kind;
+use crate::key_spec::{CENTURY, HOST_PORT, HOUR, KeySpec, Kind, bytes, count, span};
 use crate::proxy_keys::{PROXY, PROXY_CLUSTER, PROXY_LOG, PROXY_LOG_SAMPLE, PROXY_TLS};
 use crate::replication_keys::{COPIES, REPLICATION, WATCH};
-use crate::schema::{KeySpec, Schema, Section};
+use crate::schema::{Schema, Section};
 use crate::shape::Shape;
 use crate::strong_keys::{LOCKS, SAGAS, STRONG, TRANSACTIONS};
 use crate::token_keys::TOKEN;
@@ -12,24 +12,6 @@ use crate::units::{ByteSize, Span};
 
 const PATH: Kind = Kind::Text(Shape::Path);
 const ADDRESS: Kind = Kind::Text(Shape::Address);
-pub(crate) static HOST_PORT: Kind = Kind::Text(Shape::HostPort);
-
-pub(crate) const fn bytes(min: ByteSize, max: ByteSize) -> Kind {
-    Kind::Bytes { min, max }
-}
-
-pub(crate) const fn span(min: Span, max: Span) -> Kind {
-    Kind::Span { min, max }
-}
-
-pub(crate) const fn count(min: u64, max: u64) -> Kind {
-    Kind::Integer { min, max }
-}
-
-pub(crate) const HOUR: Span = Span::secs(3600);
-
-/// The maximum for durations that can be effectively unlimited.
-pub(crate) const CENTURY: Span = Span::secs(100 * 365 * 86_400);
 
 /// The node file: one daemon's identity, listeners and limits. A setting in this schema bounds every queue, wait and store of the daemon.
 pub static NODE: Schema = Schema {

@@ -2,11 +2,9 @@
 
 use crate::access_keys::CLIENT_CERTIFICATES;
 use crate::acme_keys::ACME_OF_SITE;
-use crate::kind::Kind;
-use crate::node_keys::{HOUR, count, span};
+use crate::key_spec::{HOUR, KeySpec, Kind, count, joined, span};
 use crate::presets::PRESET_NAMES;
-use crate::route_keys::{PATTERNS, RANGES, ROUTE};
-use crate::schema::{KeySpec, joined};
+use crate::route::{PATTERNS, RANGES, ROUTE};
 use crate::shape::Shape;
 use crate::units::Span;
 

@@ -1,8 +1,6 @@
 //! The caching proxy's settings in the node file. The sites that it serves are defined in the cluster file.
 
-use crate::kind::Kind;
-use crate::node_keys::{HOUR, bytes, count, span};
-use crate::schema::KeySpec;
+use crate::key_spec::{HOUR, KeySpec, Kind, bytes, count, span};
 use crate::shape::Shape;
 use crate::units::{ByteSize, Span};
 
@@ -16,8 +14,8 @@ pub(crate) const PROXY: &[KeySpec] = &[
     KeySpec::new(
         "proxy.listen",
         ADDRESS,
-        "The address of the caching proxy. It serves HTTPS with [proxy.tls], and plain HTTP otherwise. If unset, the proxy is off. This \
-         listener is meant to be public, so it requires no authentication.",
+        "The address of the caching proxy. It serves HTTPS with [proxy.tls] or certificates.acme, and plain HTTP otherwise. If unset, the \
+         proxy is off. This listener is meant to be public, so it requires no authentication.",
     )
     .example("0.0.0.0:443"),
     KeySpec::new(
@@ -38,7 +36,7 @@ pub(crate) const PROXY: &[KeySpec] = &[
     KeySpec::new(
         "proxy.plain_listen",
         ADDRESS,
-        "An additional plain HTTP listener, for use with [proxy.tls]. To redirect its clients to HTTPS, give the origin a rule with \
+        "An additional plain HTTP listener, for use with HTTPS. To redirect its clients to HTTPS, give the origin a rule with \
          redirect = \"https://{host}{path}\".",
     )
     .needs(&["proxy.listen"])
@@ -46,7 +44,7 @@ pub(crate) const PROXY: &[KeySpec] = &[
     KeySpec::new(
         "proxy.http3",
         Kind::Bool,
-        "Whether to also serve HTTP/3, on the same port over UDP. Applies only with [proxy.tls]. Responses advertise it in Alt-Svc. Turn \
+        "Whether to also serve HTTP/3, on the same port over UDP. Applies only with HTTPS. Responses advertise it in Alt-Svc. Turn \
          it off if UDP is blocked.",
     )
     .default("true"),

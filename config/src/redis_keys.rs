@@ -5,9 +5,8 @@ use std::net::SocketAddr;
 use isochrone_ident::Namespace;
 use serde::Deserialize;
 
-use crate::kind::Kind;
-use crate::node_keys::{bytes, count};
-use crate::schema::{KeySpec, Section};
+use crate::key_spec::{KeySpec, Kind, bytes, count};
+use crate::schema::Section;
 use crate::shape::Shape;
 use crate::units::ByteSize;
 use crate::value::Row;

@@ -1,7 +1,6 @@
 //! `[replication]`, `[copies]` and `[watch]` in the node file: how writes reach replicas, read copies and watchers.
 
-use crate::node_keys::{CENTURY, HOUR, bytes, count, span};
-use crate::schema::KeySpec;
+use crate::key_spec::{CENTURY, HOUR, KeySpec, bytes, count, span};
 use crate::units::{ByteSize, Span};
 
 pub(crate) const REPLICATION: &[KeySpec] = &[

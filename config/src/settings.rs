@@ -6,9 +6,14 @@ use std::path::PathBuf;
 use isochrone_ident::{ClusterName, Region, Zone};
 use serde::Deserialize;
 
+use crate::acme_keys::CertificateSettings;
+use crate::lifecycle_keys::LifecycleSettings;
 use crate::origin::CacheProfile;
 use crate::ranges::AddressRanges;
+use crate::redis_keys::RedisSettings;
+use crate::survey_keys::SurveySettings;
 use crate::token::Token;
+use crate::trace_keys::TraceSettings;
 use crate::units::{AutoSpan, ByteSize, Span};
 
 /// All validated settings of one daemon. Only [`NodeSettings::load`] creates them.
@@ -23,11 +28,11 @@ pub struct NodeSettings {
     /// The caching proxy.
     pub proxy: Proxy,
     /// Certificates from an ACME CA.
-    pub certificates: crate::CertificateSettings,
+    pub certificates: CertificateSettings,
     /// The admin listener.
     pub admin: Admin,
     /// Status reports between daemons.
-    pub survey: crate::SurveySettings,
+    pub survey: SurveySettings,
     /// QUIC between daemons.
     pub peer: Peer,
     /// Authentication.
@@ -51,15 +56,15 @@ pub struct NodeSettings {
     /// Sagas.
     pub sagas: Sagas,
     /// The Redis listener.
-    pub redis: crate::RedisSettings,
+    pub redis: RedisSettings,
     /// Leaving the cluster and renewing certificates.
-    pub lifecycle: crate::LifecycleSettings,
+    pub lifecycle: LifecycleSettings,
     /// The Raft group.
     pub council: Council,
     /// The daemon's log.
     pub log: Log,
     /// Request tracing.
-    pub traces: crate::TraceSettings,
+    pub traces: TraceSettings,
     /// Network emulation for development.
     pub emulation: Emulation,
 }

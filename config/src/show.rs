@@ -2,8 +2,9 @@
 
 use std::fmt;
 
+use crate::key_spec::{KeySpec, Reload};
 use crate::problem::Origin;
-use crate::schema::{KeySpec, Reload, Schema};
+use crate::schema::Schema;
 use crate::strict::SourceValues;
 use crate::value::{Row, Value};
 

@@ -1,6 +1,8 @@
 //! Strict parsing of one source of settings. A file is parsed with line numbers and without coercion: a quoted number is a string, 1.5 is
 //! not an integer, and an unknown key is an error. Valid values are passed on with the right type.
 
+mod nested;
+
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
@@ -10,11 +12,11 @@ use std::path::{Path, PathBuf};
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
-use crate::kind::Kind;
-use crate::nested::ExpectedValue;
+use crate::key_spec::{KeySpec, Kind, env_name};
 use crate::problem::{Fault, Origin, Problem};
-use crate::schema::{KeySpec, Schema, SchemaEntry, env_name};
+use crate::schema::{Schema, SchemaEntry};
 use crate::value::{HIDDEN, Value, from_text};
+use nested::ExpectedValue;
 
 /// The maximum size of a node file, and of a cluster file as the council stores it, in bytes.
 pub const FILE_BYTES_MAX: u64 = 1 << 20;

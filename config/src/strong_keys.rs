@@ -1,8 +1,6 @@
 //! The node file's settings for the quorum-based features: strong keys, locks, transactions and sagas.
 
-use crate::kind::Kind;
-use crate::node_keys::{HOST_PORT, HOUR, bytes, count, span};
-use crate::schema::KeySpec;
+use crate::key_spec::{HOST_PORT, HOUR, KeySpec, Kind, bytes, count, span};
 use crate::units::{ByteSize, Span};
 
 pub(crate) const STRONG: &[KeySpec] = &[

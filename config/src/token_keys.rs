@@ -1,7 +1,6 @@
 //! The fields of a bearer token, the same in the node file and in the cluster file.
 
-use crate::kind::Kind;
-use crate::schema::KeySpec;
+use crate::key_spec::{KeySpec, Kind};
 use crate::shape::Shape;
 
 static RIGHT: Kind = Kind::Choice(&["read", "write", "admin", "monitor"]);

@@ -2,9 +2,7 @@
 
 use serde::Deserialize;
 
-use crate::kind::Kind;
-use crate::node_keys::{count, span};
-use crate::schema::KeySpec;
+use crate::key_spec::{KeySpec, Kind, count, span};
 use crate::shape::Shape;
 use crate::units::Span;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use toml::de::DeValue;
 
-use crate::kind::Kind;
+use crate::key_spec::Kind;
 use crate::units::{AutoSpan, ByteSize, Span};
 
 /// A validated value in normalized form: `1024KiB` becomes `1MiB`.

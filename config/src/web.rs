@@ -6,8 +6,8 @@ use std::net::Ipv6Addr;
 use http::uri::Authority;
 use http::{HeaderName, HeaderValue, Method, Uri};
 
-use crate::UnixUpstream;
 use crate::placeholder::{Placeholder, TemplateToken, placeholders, template_tokens};
+use crate::unix_upstream::UnixUpstream;
 
 /// The longest pattern, template and header value, in bytes.
 const TEXT_BYTES_MAX: usize = 4096;

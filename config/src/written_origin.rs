@@ -1,23 +1,12 @@
 //! Converts an `[[origin]]` table into typed settings. Each value has already been validated against the schema.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
-use crate::access::{AccessSpec, ClientCertificateSpec, CorsSpec, security_headers_of};
+use crate::access::ClientCertificateSpec;
 use crate::acme::SiteAcmeSpec;
-use crate::origin::{
-    BalanceSpec, CacheKeySpec, CacheProfile, HealthSpec, Isolation, PurgeSpec, QueryKeySpec, RateLimitSpec, SetCookieSpec, TransferSpec,
-    UpstreamSpec,
-};
-use crate::route::{BackendSettings, EsiMode, RouteSettings};
+use crate::origin::{BalanceSpec, CacheProfile, HealthSpec, Isolation, PurgeSpec, TransferSpec, UpstreamSpec};
+use crate::route::{BackendSettings, RouteSettings};
 use crate::shape::SET_SCHEME;
 use crate::site::{Conditions, Rule, Site};
-use crate::value::{Row, Value};
-
-fn statuses_of(list: &Value) -> Vec<u16> {
-    let Value::List(items) = list else { return Vec::new() };
-    items.iter().filter_map(|item| item.value.to_string().parse().ok()).collect()
-}
+use crate::value::Row;
 
 /// Builds a site's settings. The name defaults to the first host.
 pub(crate) fn site_of(row: &Row) -> Site {
@@ -30,7 +19,7 @@ pub(crate) fn site_of(row: &Row) -> Site {
         upstreams: row.tables("upstreams").map(upstream_of).collect(),
         transfer: transfer_of(row),
         health: row.table("health").map(health_of),
-        route: route_of(row),
+        route: RouteSettings::of(row),
         rules: row.tables("rule").map(rule_of).collect(),
         errors: row.texts_by_name("errors"),
         maintenance: row.table("maintenance").and_then(|table| table.boolean("on")).unwrap_or_default(),
@@ -51,16 +40,6 @@ fn purge_of(row: &Row) -> PurgeSpec {
         path: row.text("path").map(|path| path.trim_end_matches('/').to_owned()).filter(|path| !path.is_empty()),
         refresh: row.boolean("refresh").unwrap_or_default(),
         hostless: row.boolean("hostless").unwrap_or_default(),
-    }
-}
-
-fn rate_limit_of(row: &Row) -> RateLimitSpec {
-    RateLimitSpec {
-        requests: row.count("requests").unwrap_or_default(),
-        per: row.time("per").unwrap_or_default(),
-        burst: row.count("burst"),
-        is_cluster_wide: row.text("scope") == Some("cluster"),
-        dry_run: row.boolean("dry_run").unwrap_or_default(),
     }
 }
 
@@ -126,7 +105,11 @@ fn rule_of(row: &Row) -> Rule {
         first_byte_timeout: row.time("first_byte_timeout"),
         between_bytes_timeout: row.time("between_bytes_timeout"),
     };
-    Rule { line: row.line, when: row.table("match").map(match_of).unwrap_or_default(), route: RouteSettings { backend, ..route_of(row) } }
+    Rule {
+        line: row.line,
+        when: row.table("match").map(match_of).unwrap_or_default(),
+        route: RouteSettings { backend, ..RouteSettings::of(row) },
+    }
 }
 
 fn match_of(row: &Row) -> Conditions {
@@ -141,95 +124,4 @@ fn match_of(row: &Row) -> Conditions {
         query_values: row.texts_by_name("query_value"),
         is_https: row.text("scheme").map(|scheme| scheme == "https"),
     }
-}
-
-/// Builds the request handling settings of an origin or a rule.
-fn route_of(row: &Row) -> RouteSettings {
-    let nothing = Row::default();
-    let table = |name: &str| row.table(name).unwrap_or(&nothing);
-    let [cache, key, stale, esi] = ["cache", "key", "stale", "esi"].map(table);
-    let patterns = |name: &str| cache.table(name).map(|_| cache.texts_by_name(name));
-    RouteSettings {
-        cache: cache.text("mode").map(|mode| mode == "on"),
-        ttl: cache.time("ttl"),
-        ttl_status: cache.table("ttl_status").into_iter().flat_map(Row::times_by_status).collect(),
-        browser_ttl: cache.time("browser_ttl"),
-        default_ttl: cache.time("default_ttl"),
-        set_cookie: cache.text("set_cookie").map(|word| match word {
-            "store" => SetCookieSpec::Store,
-            "strip" => SetCookieSpec::Strip,
-            _ => SetCookieSpec::Pass,
-        }),
-        client_directives: cache.text("client_directives").map(|word| word == "honour"),
-        stale_while_revalidate: stale.time("while_revalidate"),
-        stale_if_error: stale.time("if_error"),
-        stale_on_disconnect: stale.time("on_disconnect"),
-        uncacheable_ttl: cache.time("uncacheable_ttl"),
-        object_bytes: cache.size("object_bytes"),
-        min_uses: cache.count("min_uses"),
-        cache_authorized: cache.text("authorization").map(|word| word == "cache"),
-        slices: cache.boolean("slices"),
-        compress: row.boolean("compress"),
-        shield: row.boolean("shield"),
-        rate_limit: row.table("rate_limit").map(rate_limit_of),
-        key: key_of(key),
-        bypass_cookies: table("bypass").list("cookies"),
-        strip_prefix: row.text("strip_prefix").map(str::to_owned),
-        rewrite: row.text("rewrite").map(str::to_owned),
-        redirect: row.text("redirect").map(str::to_owned),
-        redirect_status: row.count("redirect_status"),
-        respond: row.count("respond").or(row.text("respond_body").and(Some(200))),
-        respond_body: row.text("respond_body").map(str::to_owned),
-        body_bytes: table("request").size("body_bytes"),
-        log: row.boolean("log"),
-        ignore_vary: cache.list("ignore_vary"),
-        key_client_ip: key.boolean("client_ip"),
-        backend: BackendSettings::default(),
-        request_headers: changed_fields(table("request")).into(),
-        response_headers: changed_fields(table("response")),
-        forward_cookies: key.text("other_cookies").map(|word| word == "forward"),
-        drop_cookies: key.list("drop_cookies"),
-        variant_query: key.list("variant_query"),
-        statuses: cache.fields.get("statuses").map(|field| statuses_of(&field.value)),
-        store_if: patterns("store_if"),
-        store_unless: patterns("store_unless"),
-        echoed_headers: cache.list("echoed_headers"),
-        browser_no_store: cache.text("browsers").map(|word| word == "no-store"),
-        stale_despite_s_maxage: stale.boolean("despite_s_maxage"),
-        esi: esi.text("mode").map(|word| match word {
-            "on" => EsiMode::On,
-            "always" => EsiMode::Always,
-            _ => EsiMode::Off,
-        }),
-        esi_timeout: esi.time("timeout"),
-        esi_strict: esi.boolean("strict"),
-        esi_max_includes: esi.count("max_includes"),
-        lock_timeout: cache.time("lock_timeout"),
-        max_variants: cache.count("max_variants"),
-        access: row.table("access").map(AccessSpec::of).map(Arc::new),
-        cors: row.table("cors").map(CorsSpec::of).map(Arc::new),
-        security_headers: row.table("security_headers").map(security_headers_of).map(Arc::new),
-    }
-}
-
-fn key_of(row: &Row) -> CacheKeySpec {
-    CacheKeySpec {
-        scheme: row.boolean("scheme"),
-        query: row.table("query").map(|query| match (query.list("only"), query.list("drop")) {
-            (Some(only), _) => QueryKeySpec::Only(only),
-            (None, Some(drop)) => QueryKeySpec::Drop(drop),
-            (None, None) => QueryKeySpec::All,
-        }),
-        sort: row.boolean("sort"),
-        cookies: row.list("cookies"),
-        fields: row.list("headers"),
-        device: row.boolean("device"),
-        languages: row.list("languages"),
-    }
-}
-
-/// Maps each header to set to its value, and each header to remove to an empty string.
-fn changed_fields(row: &Row) -> BTreeMap<String, String> {
-    let removed = row.texts("remove").into_iter().map(|name| (name, String::new()));
-    removed.chain(row.texts_by_name("set")).collect()
 }

@@ -16,20 +16,20 @@
 //! | 8 | builds of 0.5.0 without `replicate` and `compress` in namespaces |
 //! | 9 | 0.5.0 |
 //!
-//! To add a setting or a preset after a release, raise `FILE_LEVEL` and list the name under the new level. Check other new values in
+//! To add a setting or a preset after a release, raise `FILE_LEVEL` and give it the new level. Check other new values in
 //! `value_requirement`.
 
 use http::Uri;
 
 use super::ClusterSpec;
-use crate::UnixUpstream;
 use crate::hidden_origins::is_packed;
-use crate::kind::Kind;
+use crate::key_spec::{KeySpec, Kind};
 use crate::origin_keys::{BACKEND, ORIGIN};
 use crate::placeholder::{Placeholder, placeholders};
-use crate::schema::KeySpec;
+use crate::route::RouteSettings;
 use crate::strict::join;
 use crate::token::Token;
+use crate::unix_upstream::UnixUpstream;
 use crate::value::Row;
 
 const FILE_LEVEL: u32 = 9;
@@ -37,33 +37,27 @@ const FILE_LEVEL: u32 = 9;
 /// Names separated by spaces, by the level that introduced them.
 type NamesByLevel = [&'static str; FILE_LEVEL as usize + 1];
 
-/// The settings of origins and rules.
+/// The settings of origins and rules that are not declared with their level in `route/settings.rs`.
 const SETTINGS: NamesByLevel = [
     "name hosts upstreams upstreams.url upstreams.weight upstreams.backup profile preset purge purge.clients purge.key_sha256 purge.path \
-     purge.refresh purge.hostless rule match match.path match.method match.header match.cookie match.query match.client health health.path \
-     health.every health.timeout health.down health.up balance host connect_timeout first_byte_timeout between_bytes_timeout keep_alive \
-     tries retry_on_5xx max_fails fail_time slow_start max_connections max_pending http2 send_proxy tls tls.ca tls.cert tls.key \
-     tls.insecure errors isolation deny maintenance maintenance.on maintenance.allow cache cache.mode cache.ttl cache.ttl_status \
-     cache.browser_ttl cache.default_ttl cache.set_cookie cache.client_directives cache.uncacheable_ttl cache.object_bytes cache.min_uses \
-     stale stale.while_revalidate stale.if_error stale.on_disconnect key key.scheme key.query key.query.mode key.query.only key.query.drop \
-     key.sort key.cookies key.headers key.device key.languages bypass bypass.cookies compress shield rate_limit rate_limit.requests \
-     rate_limit.per rate_limit.burst rate_limit.scope rate_limit.dry_run strip_prefix rewrite redirect redirect_status respond request \
-     request.set request.remove response response.set response.remove",
-    "cache.authorization cache.slices",
-    "cache.browsers cache.statuses cache.store_if cache.store_unless cache.echoed_headers stale.despite_s_maxage key.other_cookies \
-     key.drop_cookies key.variant_query esi esi.mode esi.timeout",
-    "acme acme.on acme.redirect acme.ask acme.allow client_certificates client_certificates.ca client_certificates.subject_header access \
+     purge.refresh purge.hostless rule match match.path match.method match.header match.cookie match.query match.client health \
+     health.path health.every health.timeout health.down health.up balance host connect_timeout first_byte_timeout between_bytes_timeout \
+     keep_alive tries retry_on_5xx max_fails fail_time slow_start max_connections max_pending http2 send_proxy tls tls.ca tls.cert \
+     tls.key tls.insecure errors isolation deny maintenance maintenance.on maintenance.allow",
+    "",
+    "",
+    "acme acme.on acme.redirect acme.ask acme.allow client_certificates client_certificates.ca client_certificates.subject_header \
      access.mode access.pass_credentials access.jwt access.jwt.jwks_url access.jwt.ca access.jwt.issuer access.jwt.audience \
      access.jwt.require access.jwt.cookie access.jwt.headers access.jwt.key_claims access.signed_url access.signed_url.key \
      access.signed_url.previous_key access.basic access.basic.users access.basic.realm access.basic.user_header access.forward \
      access.forward.url access.forward.ca access.forward.request_headers access.forward.response_headers access.forward.send_url \
-     access.forward.ttl access.forward.timeout cors cors.origins cors.methods cors.headers cors.expose cors.credentials cors.max_age \
-     security_headers security_headers.on security_headers.hsts security_headers.hsts_subdomains security_headers.frame_options \
+     access.forward.ttl access.forward.timeout cors.origins cors.methods cors.headers cors.expose cors.credentials cors.max_age \
+     security_headers.on security_headers.hsts security_headers.hsts_subdomains security_headers.frame_options \
      security_headers.referrer_policy security_headers.content_security_policy",
     "",
     "",
-    "cache.lock_timeout cache.max_variants esi.strict esi.max_includes",
-    "match.cookie_value match.query_value match.scheme cache.ignore_vary key.client_ip request.body_bytes respond_body log",
+    "",
+    "match.cookie_value match.query_value match.scheme",
     "",
     "",
 ];
@@ -137,7 +131,7 @@ fn setting_requirement(keys: &'static [KeySpec], prefix: &str, row: &Row) -> Opt
         let path = join(prefix, key.path);
         let tables = row.table(key.path).into_iter().chain(row.tables(key.path));
         let nested = tables.map(|table| setting_requirement(key.kind.fields(), prefix_below(key, &path), table));
-        highest(std::iter::once(needs(level_of(&SETTINGS, &path), || format!("the setting `{path}`"))).chain(nested))
+        highest(std::iter::once(needs(setting_level(&path).unwrap_or(FILE_LEVEL), || format!("the setting `{path}`"))).chain(nested))
     }))
 }
 
@@ -159,7 +153,7 @@ fn value_requirement(origin: &Row) -> Option<FileRequirement> {
     highest([
         in_rule.and_then(|key| needs(7, || format!("`{}` in a rule", key.path))),
         highest(std::iter::once(origin).chain(origin.tables("rule")).map(placeholder_requirement)),
-        origin.text("preset").and_then(|name| needs(level_of(&PRESETS, name), || format!("the preset `{name}`"))),
+        origin.text("preset").and_then(|name| needs(listed_level(&PRESETS, name).unwrap_or(FILE_LEVEL), || format!("the preset `{name}`"))),
         needs(if has_socket { 2 } else { 0 }, || "an upstream on a Unix socket".to_owned()),
         needs(if has_final_dot { 2 } else { 0 }, || "an upstream whose name ends with a dot".to_owned()),
         needs(if has_unkeyed { 2 } else { 0 }, || "`@unkeyed` in `bypass.cookies`".to_owned()),
@@ -185,9 +179,8 @@ fn listed_level(names: &NamesByLevel, name: &str) -> Option<u32> {
     (0..).zip(names).find_map(|(level, names)| names.split(' ').any(|listed| listed == name).then_some(level))
 }
 
-/// A name that is not listed counts as new.
-fn level_of(names: &NamesByLevel, name: &str) -> u32 {
-    listed_level(names, name).unwrap_or(FILE_LEVEL)
+fn setting_level(path: &str) -> Option<u32> {
+    RouteSettings::file_level(path).or_else(|| listed_level(&SETTINGS, path))
 }
 
 fn needs(level: u32, feature: impl FnOnce() -> String) -> Option<FileRequirement> {
@@ -207,7 +200,10 @@ mod tests {
     fn assert_listed(keys: &'static [KeySpec], prefix: &str) {
         for key in keys {
             let path = join(prefix, key.path);
-            assert!(listed_level(&SETTINGS, &path).is_some(), "list `{path}` in SETTINGS, under a level that is not released yet");
+            assert!(
+                setting_level(&path).is_some_and(|level| level <= FILE_LEVEL),
+                "list `{path}` in SETTINGS, under a level that is not released yet"
+            );
             assert_listed(key.kind.fields(), prefix_below(key, &path));
         }
     }

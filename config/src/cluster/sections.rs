@@ -12,17 +12,17 @@ use std::sync::Arc;
 
 use foldhash::fast::FixedState;
 
+use super::changes::differing;
 use super::file_level::origin_requirement;
+use super::preset_expansion::with_preset;
 use super::site_source::{SiteSource, SiteText, shift_lines, take_origins};
 use super::{ClusterSpec, finish};
-use crate::changes::differing;
 use crate::cluster_keys::CLUSTER;
 use crate::hidden_origins::push_hidden;
-use crate::kind::Kind;
+use crate::key_spec::Kind;
 use crate::origin_keys::ORIGIN;
 use crate::origin_rules::origin_problems;
-use crate::presets::with_preset;
-use crate::site::ListedSite;
+use crate::site_list::ListedSite;
 use crate::strict::{SecretFiles, read_file};
 use crate::written_origin::site_of;
 

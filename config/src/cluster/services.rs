@@ -5,12 +5,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::{ClusterSpec, Mode};
-use crate::RedisDatabaseSpec;
 use crate::access::{JwtIssuerSpec, jwt_rules};
 use crate::acme::{AcmeSpec, acme_rules, ca_rules, dns_rules};
-use crate::origin_rules::{TablePath, problem};
 use crate::problem::Problem;
+use crate::redis_keys::RedisDatabaseSpec;
 use crate::strict::ParsedSource;
+use crate::table_rules::{TablePath, problem};
 use crate::token::{Grant, grants_of};
 use crate::value::{Field, Row};
 

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use super::file_level::{FileRequirement, origin_requirement};
+use super::preset_expansion::with_preset;
 use crate::cluster_keys::CLUSTER;
-use crate::presets::with_preset;
 use crate::strict::{ParsedSource, SecretFiles, read_file};
 use crate::value::{Row, Value};
 

@@ -7,6 +7,7 @@
 //!
 //! Each check is also run on a planted violation, because a check that has never failed proves nothing.
 
+mod config_modules;
 mod deploy;
 mod members;
 mod node_parts;

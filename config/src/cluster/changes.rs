@@ -8,7 +8,7 @@ use std::sync::Arc;
 use foldhash::fast::FixedState;
 use isochrone_ident::Namespace;
 
-use crate::cluster::{ClusterSpec, Mode, NamespaceSpec};
+use super::{ClusterSpec, Mode, NamespaceSpec};
 use crate::site::Site;
 use crate::value::{Field, Row};
 

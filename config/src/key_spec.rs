@@ -1,9 +1,126 @@
-//! The types and ranges of setting values.
+//! The definition of one key, with the type and range of its value. A table's value has keys again.
 
-use crate::origin_keys::{ORIGIN, RULE};
-use crate::schema::KeySpec;
 use crate::shape::Shape;
 use crate::units::{ByteSize, Span};
+
+/// When a changed value takes effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reload {
+    /// At a reload.
+    Live,
+    /// At the next start.
+    Restart,
+}
+
+/// The definition of one key.
+#[derive(Debug, Clone, Copy)]
+pub struct KeySpec {
+    /// The dotted path in its file; in an array of tables the field's name alone.
+    pub path: &'static str,
+    /// Type and range.
+    pub kind: Kind,
+    /// The default, in the syntax of an environment variable. `None` if the key is required or unset by default.
+    pub default: Option<&'static str>,
+    /// For a key without a default: a value to show in the example file.
+    pub example: &'static str,
+    /// Whether the key is required.
+    pub required: bool,
+    /// Whether the value is hidden wherever settings are shown. A secret string can also be read from the file that `<key>_file` names.
+    pub secret: bool,
+    /// In an array of tables: whether no two tables have the same value of it.
+    pub unique: bool,
+    /// Keys that must be set if this one is.
+    pub needs: &'static [&'static str],
+    /// When a change takes effect.
+    pub reload: Reload,
+    /// The description for users: what the key does, and the reason for its default.
+    pub doc: &'static str,
+}
+
+impl KeySpec {
+    /// An optional key without default that takes effect at a restart.
+    pub(crate) const fn new(path: &'static str, kind: Kind, doc: &'static str) -> Self {
+        Self {
+            path,
+            kind,
+            default: None,
+            example: "",
+            required: false,
+            secret: false,
+            unique: false,
+            needs: &[],
+            reload: Reload::Restart,
+            doc,
+        }
+    }
+
+    pub(crate) const fn default(mut self, text: &'static str) -> Self {
+        self.default = Some(text);
+        self
+    }
+
+    pub(crate) const fn example(mut self, text: &'static str) -> Self {
+        self.example = text;
+        self
+    }
+
+    pub(crate) const fn required(mut self) -> Self {
+        self.required = true;
+        self
+    }
+
+    pub(crate) const fn secret(mut self) -> Self {
+        self.secret = true;
+        self
+    }
+
+    pub(crate) const fn unique(mut self) -> Self {
+        self.unique = true;
+        self
+    }
+
+    pub(crate) const fn needs(mut self, keys: &'static [&'static str]) -> Self {
+        self.needs = keys;
+        self
+    }
+
+    pub(crate) const fn live(mut self) -> Self {
+        self.reload = Reload::Live;
+        self
+    }
+
+    /// Whether its value may be kept in a file of its own.
+    pub(crate) const fn has_file_form(&self) -> bool {
+        self.secret && matches!(self.kind, Kind::Text(_))
+    }
+
+    /// Whether the value may contain a secret.
+    pub(crate) fn holds_secret(&self) -> bool {
+        self.secret || self.kind.fields().iter().any(Self::holds_secret)
+    }
+
+    /// The environment variable that overrides it.
+    #[must_use]
+    pub fn env(&self) -> String {
+        env_name(self.path)
+    }
+}
+
+/// Concatenates two lists of keys at compile time. `N` is the sum of their lengths.
+pub(crate) const fn joined<const N: usize>(first: &[KeySpec], second: &[KeySpec]) -> [KeySpec; N] {
+    let mut all = [first[0]; N];
+    let mut i = 0;
+    while i < N {
+        all[i] = if i < first.len() { first[i] } else { second[i - first.len()] };
+        i += 1;
+    }
+    all
+}
+
+/// The environment variable of that dotted path.
+pub(crate) fn env_name(path: &str) -> String {
+    format!("ISOCHRONE__{}", path.replace('.', "__").to_uppercase())
+}
 
 /// The type and range of a key's value.
 #[derive(Debug, Clone, Copy)]
@@ -90,7 +207,8 @@ pub enum Kind {
 impl Kind {
     /// The maximum length of an array of tables with these fields. For origins and rules, the file size is the limit in practice.
     pub(crate) fn tables_max(fields: &[KeySpec]) -> usize {
-        if std::ptr::eq(fields, ORIGIN.as_slice()) || std::ptr::eq(fields, RULE.as_slice()) { 50_000 } else { 1024 }
+        let is_origin_or_rule = fields.iter().any(|field| field.path == "upstreams");
+        if is_origin_or_rule { 50_000 } else { 1024 }
     }
 
     /// Describes the allowed values, as a phrase that follows "must be".
@@ -149,3 +267,22 @@ impl Kind {
 fn names(fields: &[KeySpec]) -> String {
     fields.iter().map(|f| f.path).collect::<Vec<_>>().join(", ")
 }
+
+pub(crate) static HOST_PORT: Kind = Kind::Text(Shape::HostPort);
+
+pub(crate) const fn bytes(min: ByteSize, max: ByteSize) -> Kind {
+    Kind::Bytes { min, max }
+}
+
+pub(crate) const fn span(min: Span, max: Span) -> Kind {
+    Kind::Span { min, max }
+}
+
+pub(crate) const fn count(min: u64, max: u64) -> Kind {
+    Kind::Integer { min, max }
+}
+
+pub(crate) const HOUR: Span = Span::secs(3600);
+
+/// The maximum for durations that can be effectively unlimited.
+pub(crate) const CENTURY: Span = Span::secs(100 * 365 * 86_400);

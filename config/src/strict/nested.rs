@@ -6,11 +6,11 @@ use std::ops::Range;
 use toml::Spanned;
 use toml::de::{DeArray, DeString, DeTable, DeValue};
 
-use crate::kind::Kind;
+use super::{StrictReader, default_of, join, snippet};
+use crate::key_spec::{KeySpec, Kind};
 use crate::nearest::nearest;
 use crate::problem::{Fault, Origin, Problem};
-use crate::schema::{KeySpec, SchemaEntry, find_among, names_among};
-use crate::strict::{StrictReader, default_of, join, snippet};
+use crate::schema::{SchemaEntry, find_among, names_among};
 use crate::units::respell_for_older_releases;
 use crate::value::{Field, HIDDEN, Row, Value, from_toml};
 
