@@ -6,7 +6,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, HeaderName};
@@ -14,27 +14,12 @@ use http::{HeaderMap, StatusCode};
 use isochrone_gossip::PeerIdentity;
 use isochrone_gossip::certs::{self, CA_VALIDITY, CertificatePem, LEAF_VALIDITY};
 use isochrone_ident::{ClusterName, NodeId, Region, WallMicros};
-pub use isochrone_test_origin::free_address;
+pub use isochrone_test_origin::{SOON, free_address, until};
 
 use crate::clients::calls::ApiResponse;
 use crate::clients::request_queue::Attempt;
 
 pub use crate::daemon_binary::binary;
-
-/// The timeout for all waits. It is generous even for a busy machine.
-pub const SOON: Duration = Duration::from_secs(40);
-
-/// Polls until `holds` returns true.
-///
-/// # Panics
-/// If that takes longer than [`SOON`].
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + SOON;
-    while !holds() {
-        assert!(Instant::now() < end, "timed out after {} s waiting until: {what}", SOON.as_secs());
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
 
 /// A CA that issues the certificates of a test cluster.
 pub struct Authority {

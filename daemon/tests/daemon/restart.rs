@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use isochrone_test_origin::{Origin, Reply, free_address};
+use isochrone_test_origin::{Origin, Reply, free_address, until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::block_in_place;
 
 use crate::http3::client::{Client, read_response, trusting};
-use crate::operators::{certificates, isochrone, until};
+use crate::operators::{certificates, isochrone};
 use crate::send_signal;
 
 struct Daemon {

@@ -6,6 +6,7 @@ use crate::support::*;
 use bytes::Bytes;
 use isochrone_gossip::{Call, CallError, ChannelError, FrameError, RealSockets, Traffic};
 use isochrone_ident::NodeId;
+use isochrone_test_origin::until_async;
 
 async fn pair() -> (Node, Node) {
     let ca = authority();
@@ -109,7 +110,7 @@ async fn a_busy_peer_says_so_and_its_service_sees_nothing() {
     until_meshed(&[&a, &b]).await;
     let hang = || b.mesh.call(a.id(), Call::new(HANG, Bytes::new(), SECOND * 2));
     let full = async {
-        until("two calls hang", SECOND, || a.service.count(HANG) == 2).await;
+        until_async("two calls hang", SECOND, || a.service.count(HANG) == 2).await;
         b.echo(a.id(), b"x").await
     };
     let (_, _, third) = tokio::join!(hang(), hang(), full);
@@ -125,9 +126,9 @@ async fn a_dead_peer_is_noticed_within_three_seconds() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
     let (ca_there, seeds) = (ca.clone(), [a.address()]);
     let b = runtime.spawn(async move { real(&ca_there, 2, &seeds).await }).await.expect("starts");
-    until("connected", SECOND * 5, || a.mesh.is_connected(b.id())).await;
+    until_async("connected", SECOND * 5, || a.mesh.is_connected(b.id())).await;
     runtime.shutdown_background();
-    until("the dead peer is noticed", SECOND * 3, || !a.mesh.is_connected(b.id())).await;
+    until_async("the dead peer is noticed", SECOND * 3, || !a.mesh.is_connected(b.id())).await;
     let outcome = a.echo(b.id(), b"x").await;
     assert!(matches!(&outcome, Err(error) if error.is_unsent()), "{outcome:?}");
 }
@@ -136,7 +137,7 @@ async fn a_dead_peer_is_noticed_within_three_seconds() {
 async fn a_peer_that_leaves_is_gone_at_once() {
     let (a, b) = pair().await;
     b.mesh.leave().await;
-    until("it is gone", SECOND, || !a.mesh.is_connected(b.id())).await;
+    until_async("it is gone", SECOND, || !a.mesh.is_connected(b.id())).await;
     assert_eq!(b.echo(a.id(), b"x").await, Err(CallError::Left));
     assert!(matches!(a.echo(b.id(), b"x").await, Err(CallError::NoSuchPeer(_))));
 }

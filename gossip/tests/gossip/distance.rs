@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::support::*;
 use bytes::Bytes;
 use isochrone_gossip::{Call, Direction, EmulatedSockets, Emulation, LinkShape, RealSockets};
+use isochrone_test_origin::until_async;
 use tokio::time::Instant;
 
 async fn distant(ca: &isochrone_gossip::certs::CertificatePem, id: u128, seeds: &[String]) -> (Node, Emulation) {
@@ -41,7 +42,7 @@ async fn a_call_takes_the_emulated_round_trip_and_bulk_gets_through() {
     let answer = a.mesh.call(b.id(), Call::new(ECHO, body.clone(), SECOND * 30).bulk()).await;
     assert_eq!(answer.map(|answer| answer == body), Ok(true));
     emulation_a.cut(b.mesh.local_addr().expect("bound"), Direction::Both);
-    until("the partition is detected", SECOND * 30, || !a.mesh.is_connected(b.id()) && !b.mesh.is_connected(a.id())).await;
+    until_async("the partition is detected", SECOND * 30, || !a.mesh.is_connected(b.id()) && !b.mesh.is_connected(a.id())).await;
     emulation_a.heal(b.mesh.local_addr().expect("bound"));
     until_meshed(&[&a, &b]).await;
 }

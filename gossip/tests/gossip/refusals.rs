@@ -8,6 +8,7 @@ use crate::support::*;
 use isochrone_gossip::certs::{self, CA_VALIDITY, CertificatePem, LEAF_VALIDITY};
 use isochrone_gossip::{CloseCode, Credentials, PeerIdentity, RealSockets};
 use isochrone_ident::{ClusterName, Incarnation, NodeId, StoreId};
+use isochrone_test_origin::until_async;
 use metrics_counts::Counts;
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ConnectionError, Endpoint};
@@ -86,12 +87,12 @@ impl Victim {
     /// Asserts that the daemon still serves a well-behaved peer.
     async fn still_serves(&self) {
         let peer = real(&self.ca, 3, &[self.node.address()]).await;
-        until("a friend is connected", SECOND * 5, || peer.mesh.is_connected(NodeId(1))).await;
+        until_async("a friend is connected", SECOND * 5, || peer.mesh.is_connected(NodeId(1))).await;
         peer.echo(NodeId(1), b"well?").await.expect("answers");
     }
 
     async fn until_refused(&self, reason: &str) {
-        until(reason, SECOND * 5, || self.counts.refused(reason) > 0).await;
+        until_async(reason, SECOND * 5, || self.counts.refused(reason) > 0).await;
     }
 }
 
@@ -244,8 +245,8 @@ async fn m2_a_removed_member_is_refused_and_its_connections_are_closed() {
     let peer = real(&victim.ca, 2, &[victim.node.address()]).await;
     until_meshed(&[&victim.node, &peer]).await;
     victim.node.admission.removed.lock().expect("whole").push(NodeId(2));
-    until("its connection is closed", SECOND * 3, || !victim.node.mesh.is_connected(NodeId(2))).await;
-    until("it is told", SECOND * 3, || *peer.mesh.expelled().borrow() == Some(NodeId(1))).await;
+    until_async("its connection is closed", SECOND * 3, || !victim.node.mesh.is_connected(NodeId(2))).await;
+    until_async("it is told", SECOND * 3, || *peer.mesh.expelled().borrow() == Some(NodeId(1))).await;
     victim.until_refused("not-admitted").await;
     tokio::time::sleep(SECOND).await;
     assert!(!victim.node.mesh.is_connected(NodeId(2)));
@@ -260,14 +261,14 @@ async fn m2_a_retired_store_is_refused_and_its_node_may_return_with_a_new_one() 
     until_meshed(&[&victim.node, &peer]).await;
     assert_eq!(*peer.mesh.disowned().borrow(), None);
     victim.node.admission.retired.lock().expect("whole").push((NodeId(2), peer.mesh.me().store));
-    until("the connected one is told", SECOND * 3, || *peer.mesh.disowned().borrow() == Some(NodeId(1))).await;
+    until_async("the connected one is told", SECOND * 3, || *peer.mesh.disowned().borrow() == Some(NodeId(1))).await;
     victim.until_refused("store-retired").await;
     peer.mesh.leave().await;
 
     let mut again = options(&victim.ca, 2, &[victim.node.address()]);
     again.incarnation = Incarnation(2);
     let again = start(again, Arc::new(RealSockets::default())).await;
-    until("the old store is told when it greets", SECOND * 3, || *again.mesh.disowned().borrow() == Some(NodeId(1))).await;
+    until_async("the old store is told when it greets", SECOND * 3, || *again.mesh.disowned().borrow() == Some(NodeId(1))).await;
     assert!(!again.mesh.is_connected(NodeId(1)) && !victim.node.mesh.is_connected(NodeId(2)));
     again.mesh.leave().await;
 
@@ -304,7 +305,7 @@ async fn m2_a_node_id_that_is_taken_is_refused_until_the_incarnation_is_newer() 
     let mut restarted = options(&victim.ca, 2, &[victim.node.address()]);
     restarted.incarnation = Incarnation(2);
     let restarted = start(restarted, Arc::new(RealSockets::default())).await;
-    until("the newer incarnation is taken", SECOND * 3, || restarted.mesh.is_connected(NodeId(1))).await;
+    until_async("the newer incarnation is taken", SECOND * 3, || restarted.mesh.is_connected(NodeId(1))).await;
     assert!(restarted.echo(NodeId(1), b"here now").await.is_ok());
 }
 
@@ -371,7 +372,7 @@ async fn m3_a_peer_that_supports_only_the_previous_version_can_connect() {
     let victim = Victim::new().await;
     let raw = RawClient::new(&victim.ca, Some(&node_certificate(&victim.ca, &identity(2))), b"isochrone/0");
     let connection = greeted(&victim, &raw, 0).await;
-    until("it is a peer", SECOND, || victim.node.mesh.is_connected(NodeId(2))).await;
+    until_async("it is a peer", SECOND, || victim.node.mesh.is_connected(NodeId(2))).await;
     assert!(connection.close_reason().is_none());
 }
 

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use isochrone_gossip::simnet::{SimNet, one_way};
 use isochrone_gossip::{Call, LinkShape, Traffic};
 use isochrone_ident::{Incarnation, NodeId};
+use isochrone_test_origin::until_async;
 
 async fn node(net: &SimNet, ca: &isochrone_gossip::certs::CertificatePem, id: u128, incarnation: u64) -> Node {
     let mut options = options(ca, id, &["seed:7946".to_owned()]);
@@ -77,7 +78,7 @@ fn a_partition_is_noticed_on_both_sides_and_heals() {
             net.cut(ip(peer), ip(1));
         }
         let apart = || !a.mesh.is_connected(b.id()) && !b.mesh.is_connected(a.id()) && !c.mesh.is_connected(a.id());
-        until("both sides notice", SECOND * 4, apart).await;
+        until_async("both sides notice", SECOND * 4, apart).await;
         assert!(b.echo(c.id(), b"the rest goes on").await.is_ok());
         tokio::time::sleep(SECOND * 60).await;
         for peer in [2, 3] {
@@ -95,9 +96,9 @@ fn a_one_way_partition_ends_the_link_on_both_sides() {
         let net = SimNet::new(5, one_way(30));
         let [a, b, _c] = three(&net).await;
         net.cut(ip(1), ip(2));
-        until("both notice", SECOND * 6, || !a.mesh.is_connected(b.id()) && !b.mesh.is_connected(a.id())).await;
+        until_async("both notice", SECOND * 6, || !a.mesh.is_connected(b.id()) && !b.mesh.is_connected(a.id())).await;
         net.heal(ip(1), ip(2));
-        until("healed", SECOND * 10, || a.mesh.is_connected(b.id()) && b.mesh.is_connected(a.id())).await;
+        until_async("healed", SECOND * 10, || a.mesh.is_connected(b.id()) && b.mesh.is_connected(a.id())).await;
     });
 }
 
@@ -116,7 +117,7 @@ fn a_restarted_daemon_is_found_within_a_second() {
         again.listen = "10.0.0.2:8000".parse().expect("an address");
         again.incarnation = Incarnation(2);
         let b = start(again, net.host(ip(2))).await;
-        until("found", SECOND, || a.mesh.is_connected(NodeId(2)) && b.mesh.is_connected(NodeId(1))).await;
+        until_async("found", SECOND, || a.mesh.is_connected(NodeId(2)) && b.mesh.is_connected(NodeId(1))).await;
         assert!(a.echo(b.id(), b"welcome back").await.is_ok());
     });
 }
@@ -164,7 +165,7 @@ fn members_that_the_council_names_are_connected_without_seeds() {
             nodes.push(start(options, net.host(ip(id))).await);
         }
         nodes[0].mesh.learn(NodeId(2), identity(2).region, &sim_address(2).to_string());
-        until("connected", SECOND * 2, || nodes[1].mesh.is_connected(NodeId(1)) && nodes[0].mesh.is_connected(NodeId(2))).await;
+        until_async("connected", SECOND * 2, || nodes[1].mesh.is_connected(NodeId(1)) && nodes[0].mesh.is_connected(NodeId(2))).await;
     });
 }
 
@@ -177,7 +178,7 @@ fn changes_wake_watchers() {
         let mut changed = a.mesh.changed();
         let _b = node(&net, &ca, 2, 1).await;
         tokio::time::timeout(SECOND * 5, changed.changed()).await.expect("in time").expect("lives");
-        until("in the table", SECOND * 5, || a.mesh.peers().get(NodeId(2)).is_some()).await;
+        until_async("in the table", SECOND * 5, || a.mesh.peers().get(NodeId(2)).is_some()).await;
     });
 }
 

@@ -11,6 +11,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use isochrone_gossip::Sockets;
 use isochrone_ident::NodeId;
+use isochrone_test_origin::until_async;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use turmoil::net::UdpSocket;
@@ -113,7 +114,7 @@ fn run(seed: u64) -> u128 {
         options.listen = (Ipv4Addr::UNSPECIFIED, 7946).into();
         options.advertise = Some("node-3:7946".to_owned());
         let node = start(options, Arc::new(TurmoilSockets)).await;
-        until("meshed", SECOND * 10, || node.mesh.is_connected(NodeId(1)) && node.mesh.is_connected(NodeId(2))).await;
+        until_async("meshed", SECOND * 10, || node.mesh.is_connected(NodeId(1)) && node.mesh.is_connected(NodeId(2))).await;
         for _ in 0..20 {
             node.echo(NodeId(2), b"x").await.expect("answers");
         }

@@ -10,12 +10,14 @@
 
 mod issuer;
 mod origin;
+mod polling;
 mod ports;
 mod reply;
 mod request;
 
 pub use issuer::TokenIssuer;
 pub use origin::Origin;
+pub use polling::{SOON, until, until_async, until_within};
 pub use ports::free_address;
 pub use reply::Reply;
 pub use request::{OriginRequest, read_request};

@@ -10,10 +10,11 @@ mod sync;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
+use isochrone_test_origin::until;
 use serde_json::Value;
 
+use crate::operators::isochrone;
 use crate::operators::lone_daemon::LoneDaemon;
-use crate::operators::{isochrone, until};
 
 /// A cluster of one daemon. All of them have the same name and node id.
 struct Cluster(LoneDaemon);

@@ -3,10 +3,10 @@
 use std::fs;
 use std::process::Stdio;
 
+use isochrone_test_origin::until;
 use serde_json::json;
 
 use super::{Cluster, Running, first_file, flip_middle_byte, scratch, text};
-use crate::operators::until;
 
 #[test]
 fn the_last_backup_that_verifies_is_never_deleted() {

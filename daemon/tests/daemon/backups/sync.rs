@@ -4,8 +4,9 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::Stdio;
 
+use isochrone_test_origin::until;
+
 use super::{Cluster, Running, scratch};
-use crate::operators::until;
 
 const SYNC: &str = "sync data --prefix app/ --into conf";
 

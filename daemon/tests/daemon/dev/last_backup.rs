@@ -1,8 +1,9 @@
 //! Every daemon reports the age of the last backup, whichever of them made it.
 
+use isochrone_test_origin::until_within;
 use serde_json::Value;
 
-use crate::dev::{Dev, run, succeed, until};
+use crate::dev::{Dev, TIMEOUT, run, succeed};
 
 #[test]
 fn all_daemons_report_a_stale_backup_even_after_a_restart() {
@@ -14,15 +15,17 @@ fn all_daemons_report_a_stale_backup_even_after_a_restart() {
     };
     let last = |dev: &Dev, region| gauge(dev, region, "isochrone_backup_last_success_timestamp_seconds");
     let dev = Dev::start(&state.join("dev"));
-    until("no backup is reported", || (0..3).all(|region| last(&dev, region) == Some(0)));
+    until_within("no backup is reported", TIMEOUT, || (0..3).all(|region| last(&dev, region) == Some(0)));
     succeed(&["backup", "--to", &safe, "--stale-after", "1s", "--admin-url", &dev.region(0, "admin")], state);
     let at = last(&dev, 0);
     assert!(at > Some(0) && last(&dev, 1) == at && last(&dev, 2) == at);
     assert!(dev.end("-TERM"));
 
     let dev = Dev::start(&state.join("dev"));
-    until("it is still known", || last(&dev, 2) == at && gauge(&dev, 2, "isochrone_backup_stale_after_seconds") == Some(1));
-    until("the status says so", || dev.send_request(1, "admin", "GET /v1/admin/status", "").1.contains("the last backup is"));
+    until_within("it is still known", TIMEOUT, || last(&dev, 2) == at && gauge(&dev, 2, "isochrone_backup_stale_after_seconds") == Some(1));
+    until_within("the status says so", TIMEOUT, || {
+        dev.send_request(1, "admin", "GET /v1/admin/status", "").1.contains("the last backup is")
+    });
     let doctor = run(&["doctor", "-o", "json", "--admin-url", &dev.region(2, "admin")], state);
     let report: Value = serde_json::from_slice(&doctor.stdout).expect("JSON");
     let check = report["checks"].as_array().expect("a list").iter().find(|check| check["check"] == "backups");

@@ -9,8 +9,9 @@ use std::fs;
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use isochrone_test_origin::until_within;
 use serde_json::Value;
 
 /// A generous timeout for a busy machine. The benchmarks measure how long things should take.
@@ -83,7 +84,7 @@ impl Drop for Dev {
         let _ = self.process.kill();
         let _ = self.process.wait();
         let pids = self.pids();
-        until("the daemons are gone", || pids.iter().all(|&pid| !is_alive(pid)));
+        until_within("the daemons are gone", TIMEOUT, || pids.iter().all(|&pid| !is_alive(pid)));
     }
 }
 
@@ -92,14 +93,6 @@ fn is_alive(pid: u64) -> bool {
     let mut stat = String::new();
     let read = fs::File::open(format!("/proc/{pid}/stat")).and_then(|mut file| file.read_to_string(&mut stat));
     read.is_ok() && !stat.rsplit(')').next().unwrap_or_default().trim_start().starts_with('Z')
-}
-
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + TIMEOUT;
-    while !holds() {
-        assert!(Instant::now() < end, "not within {} s: {what}", TIMEOUT.as_secs());
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 /// Warms a URL through one region and purges it through another, while the third reports on all of them.
@@ -111,12 +104,12 @@ fn the_proxies_are_one_cache(dev: &Dev, state: &Path) {
         let printed: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         printed["regions"].as_array().into_iter().flatten().filter(|one| one[name] == value).count()
     };
-    until("all regions have the page", || {
+    until_within("all regions have the page", TIMEOUT, || {
         run(&["warm", "--from", list.to_str().expect("text"), "--admin-url", &dev.region(0, "admin")], state);
         regions_with(2, &["why", page], "next", "hit".into()) == 3
     });
-    until("all regions confirm", || regions_with(1, &["purge", "--tag", "front"], "applied", true.into()) == 3);
-    until("no region has the page", || regions_with(2, &["why", page], "variants", Value::Array(Vec::new())) == 3);
+    until_within("all regions confirm", TIMEOUT, || regions_with(1, &["purge", "--tag", "front"], "applied", true.into()) == 3);
+    until_within("no region has the page", TIMEOUT, || regions_with(2, &["why", page], "variants", Value::Array(Vec::new())) == 3);
 }
 
 #[test]
@@ -143,7 +136,7 @@ fn three_regions_replicate_writes_and_survive_the_loss_of_one() {
     let files = files.to_str().expect("text");
     succeed(&["import", "--namespace", "data", "--dir", files, "--url", &dev.region(0, "http")], &state);
     let far = dev.region(2, "http");
-    until("the far region has all of it", || {
+    until_within("the far region has all of it", TIMEOUT, || {
         run(&["export", "--namespace", "data", "--verify", files, "--url", &far], &state).status.success()
     });
 
@@ -176,7 +169,7 @@ fn three_regions_replicate_writes_and_survive_the_loss_of_one() {
         let others = plan["nodes"].as_array().into_iter().flatten().filter(|node| node["node"] != "(new)");
         others.filter_map(|node| node["gains"]["slots"].as_u64()).sum::<u64>() == 0
     };
-    until("every region holds every slot", || {
+    until_within("every region holds every slot", TIMEOUT, || {
         let plan = planned();
         plan["slots_estimated"] == 0 && only_the_new_one_gains(&plan)
     });
@@ -187,13 +180,13 @@ fn three_regions_replicate_writes_and_survive_the_loss_of_one() {
 
     // One daemon dies: it is reported, the others keep serving, and the printed command restarts it.
     crate::send_signal("-KILL", dev.pids()[1]);
-    until("the exit is reported", || Dev::stderr_of(&dir).contains("the daemon of eu-west exited"));
+    until_within("the exit is reported", TIMEOUT, || Dev::stderr_of(&dir).contains("the daemon of eu-west exited"));
     succeed(&["put", "data/after", "1", "--url", &dev.region(0, "http")], &state);
     let printed = Dev::stderr_of(&dir);
     let manual_command = printed.lines().find(|line| line.contains("serve --config")).expect("how to start it again").trim();
     let mut restarted = Command::new("sh").args(["-c", &format!("exec {manual_command}")]).stderr(Stdio::null()).spawn().expect("started");
     let back = dev.region(1, "http");
-    until("the daemon is back with what it missed", || run(&["get", "data/after", "--url", &back], &state).stdout == b"1");
+    until_within("the daemon is back with what it missed", TIMEOUT, || run(&["get", "data/after", "--url", &back], &state).stdout == b"1");
     crate::send_signal("-TERM", u64::from(restarted.id()));
     assert!(restarted.wait().expect("waited for").success(), "SIGTERM is a clean exit");
 
@@ -208,7 +201,7 @@ fn data_outlives_dev_and_no_daemon_does() {
     succeed(&["put", "data/kept", "yes", "--url", &dev.region(0, "http")], &state);
     let pids = dev.pids();
     assert!(!dev.end("-KILL"));
-    until("the daemons end with it", || pids.iter().all(|&pid| !is_alive(pid)));
+    until_within("the daemons end with it", TIMEOUT, || pids.iter().all(|&pid| !is_alive(pid)));
 
     let dev = Dev::start(&dir);
     assert_eq!(succeed(&["get", "data/kept", "--url", &dev.region(0, "http")], &state), "yes");

@@ -6,9 +6,10 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::Output;
 
+use isochrone_test_origin::until_within;
 use sha2::{Digest, Sha256};
 
-use crate::dev::{Dev, is_alive, isochrone, until};
+use crate::dev::{Dev, TIMEOUT, is_alive, isochrone};
 
 const MONITOR: &str = "text-of-the-monitor-token";
 
@@ -38,8 +39,8 @@ fn a_monitor_token_runs_doctor_and_status_but_sees_no_key() {
     let dev = Dev::start_with(&scratch.path().join("dev"), &["--set", "auth.mode=tokens"]);
     let admin = fs::read_to_string(scratch.path().join("dev/us-east/data/first-token")).expect("the first token");
     let admin = admin.trim();
-    until("the token is applied", || apply_monitor_token(&dev, admin, scratch.path()).status.success());
-    until("the admin sees a hot key", || {
+    until_within("the token is applied", TIMEOUT, || apply_monitor_token(&dev, admin, scratch.path()).status.success());
+    until_within("the admin sees a hot key", TIMEOUT, || {
         for _ in 0..20 {
             request(&dev, "http", admin, "GET /v1/kv/data/private-name");
         }
@@ -57,7 +58,7 @@ fn a_monitor_token_runs_doctor_and_status_but_sees_no_key() {
     assert!(run_as(&dev, MONITOR, &["status"]).status.success());
     assert!(!run_as(&dev, MONITOR, &["apply", "--show"]).status.success());
     let doctor = || String::from_utf8(run_as(&dev, MONITOR, &["doctor"]).stdout).expect("text");
-    until("doctor examines all daemons, and does not warn of dev's `peer.join`", || {
+    until_within("doctor examines all daemons, and does not warn of dev's `peer.join`", TIMEOUT, || {
         let report = doctor();
         report.contains("UDP gets through on 6 paths") && report.contains("ok       seeds")
     });
@@ -67,13 +68,13 @@ fn a_monitor_token_runs_doctor_and_status_but_sees_no_key() {
 fn doctor_warns_of_missing_seeds_and_a_monitor_token_needs_every_member_to_confirm_its_release() {
     let scratch = tempfile::tempdir().expect("a directory");
     let dev = Dev::start_with(&scratch.path().join("dev"), &["--set", "emulation.enabled=false"]);
-    until("doctor names the first daemon alone", || {
+    until_within("doctor names the first daemon alone", TIMEOUT, || {
         String::from_utf8_lossy(&run_as(&dev, "unused", &["doctor"]).stdout)
             .contains("WARNING  seeds         us-east: `peer.join` is empty")
     });
 
     crate::send_signal("-KILL", dev.pids()[2]);
-    until("it has ended", || !is_alive(dev.pids()[2]));
+    until_within("it has ended", TIMEOUT, || !is_alive(dev.pids()[2]));
     let refused = apply_monitor_token(&dev, "unused", scratch.path());
     let message = String::from_utf8_lossy(&refused.stderr);
     assert!(!refused.status.success() && message.contains("`monitor`") && message.contains("ap-northeast"), "{refused:?}");

@@ -2,7 +2,9 @@
 
 use std::fs;
 
-use crate::dev::{Dev, run, succeed, until};
+use isochrone_test_origin::until_within;
+
+use crate::dev::{Dev, TIMEOUT, run, succeed};
 
 #[test]
 fn renewal_that_cannot_work_is_reported_until_it_is_repaired() {
@@ -10,10 +12,10 @@ fn renewal_that_cannot_work_is_reported_until_it_is_repaired() {
     let (state, dir) = (scratch.path(), scratch.path().join("dev"));
     let dev = Dev::start_with(&dir, &["--set", "lifecycle.renew_check=1s", "--set", "survey.interval=200ms"]);
     let (ca, admin) = (dir.join("ca").display().to_string(), dev.region(0, "admin"));
-    let doctor_says = |text: &str| until(text, || dev.doctor(state).contains(text));
+    let doctor_says = |text: &str| until_within(text, TIMEOUT, || dev.doctor(state).contains(text));
     let metric_is = |region, line: &str| {
         let line = format!("\nisochrone_certificate_renewal_{line}\n");
-        until(&line, || dev.send_request(region, "admin", "GET /metrics", "").1.contains(&line));
+        until_within(&line, TIMEOUT, || dev.send_request(region, "admin", "GET /metrics", "").1.contains(&line));
     };
     let copy_key = |from: &str, region: &str| fs::copy(dir.join(from), dir.join(region).join("seal.key")).expect("copied");
     doctor_says("manual; ");
@@ -22,7 +24,9 @@ fn renewal_that_cannot_work_is_reported_until_it_is_repaired() {
     copy_key("ca/ca.key", "eu-west");
     doctor_says("PROBLEM  renewal       ap-northeast, eu-west, us-east: no reachable member can renew");
     metric_is(2, "failing 1");
-    until("status reports it", || String::from_utf8_lossy(&run(&["status", "--admin-url", &admin], state).stdout).contains("seal.key"));
+    until_within("status reports it", TIMEOUT, || {
+        String::from_utf8_lossy(&run(&["status", "--admin-url", &admin], state).stdout).contains("seal.key")
+    });
 
     copy_key("ca/seal.key", "us-east");
     doctor_says("us-east: it is the only member that can renew");

@@ -5,9 +5,10 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::path::Path;
 
+use isochrone_test_origin::until_within;
 use serde_json::{Value, json};
 
-use crate::dev::{Dev, is_alive, run, succeed, until};
+use crate::dev::{Dev, TIMEOUT, is_alive, run, succeed};
 
 impl Dev {
     pub(super) fn send_request(&self, region: usize, listener: &str, request: &str, body: &str) -> (u16, String) {
@@ -45,38 +46,42 @@ fn daemons_report_cluster_state_and_fail_the_dns_health_check_when_partitioned_o
     let scratch = tempfile::tempdir().expect("a directory");
     let state = scratch.path();
     let dev = Dev::start_with(&state.join("dev"), &["--set", "survey.drain_notice=2min", "--set", "survey.interval=200ms"]);
-    until("every region lists all as serving", || (0..3).all(|at| dev.listed_states(at) == ["serving"; 3]));
+    until_within("every region lists all as serving", TIMEOUT, || (0..3).all(|at| dev.listed_states(at) == ["serving"; 3]));
     for _ in 0..150 {
         dev.send_request(1, "http", "GET /v1/kv/data/hot", "");
     }
-    until("the ports are found open", || dev.doctor(state).contains("UDP gets through on 6 paths"));
+    until_within("the ports are found open", TIMEOUT, || dev.doctor(state).contains("UDP gets through on 6 paths"));
     let verified = succeed(&["verify", "--for", "1s", "--url", &dev.region(0, "http")], state);
     assert!(verified.contains("no violation") && verified.contains(&dev.region(2, "http")), "{verified}");
-    until("one region reports another's figures", || {
+    until_within("one region reports another's figures", TIMEOUT, || {
         let report = &dev.json(0, "admin", "/v1/admin/daemons")["daemons"][1]["report"];
         let is_busy = |point: &Value| point["requests"].as_f64() > Some(5.0) && point["p99_ms"].is_number();
         report["hot_keys"].to_string().contains("\"data/hot\"") && report["hour"].as_array().is_some_and(|hour| hour.iter().any(is_busy))
     });
-    until("no slot moves", || (0..3).all(|at| dev.json(at, "admin", "/v1/admin/placement")["slots_moving"] == 0));
+    until_within("no slot moves", TIMEOUT, || (0..3).all(|at| dev.json(at, "admin", "/v1/admin/placement")["slots_moving"] == 0));
 
     for region in ["us-east", "eu-west"] {
         dev.send_request(2, "admin", "PUT /v1/admin/emulation", &json!({ "region": region, "cut": "outgoing" }).to_string());
     }
-    until("only the check for DNS fails, and only there", || (dev.check_statuses(2), dev.check_statuses(0)) == ([503, 200, 200], [200; 3]));
-    until("it still knows where the others are", || dev.listed_states(2) == ["unreachable", "unreachable", "cut_off"]);
-    until("status and /readyz say the same", || {
+    until_within("only the check for DNS fails, and only there", TIMEOUT, || {
+        (dev.check_statuses(2), dev.check_statuses(0)) == ([503, 200, 200], [200; 3])
+    });
+    until_within("it still knows where the others are", TIMEOUT, || dev.listed_states(2) == ["unreachable", "unreachable", "cut_off"]);
+    until_within("status and /readyz say the same", TIMEOUT, || {
         let (status, ready) =
             (succeed(&["status", "--admin-url", &dev.region(2, "admin")], state), dev.send_request(2, "admin", "GET /readyz", "").1);
         ready.starts_with("[!]partitioned from eu-west and us-east")
             && ready.replace("[!]", "PROBLEM: ").lines().next() == status.lines().next()
     });
-    until("the doctor finds it", || dev.doctor(state).contains("eu-west, us-east: receives nothing from ap-northeast"));
+    until_within("the doctor finds it", TIMEOUT, || dev.doctor(state).contains("eu-west, us-east: receives nothing from ap-northeast"));
 
     crate::send_signal("-TERM", dev.pids()[1]);
-    until("it drains", || dev.check_statuses(1) == [503; 3] && dev.listed_states(0) == ["serving", "draining", "unreachable"]);
+    until_within("it drains", TIMEOUT, || {
+        dev.check_statuses(1) == [503; 3] && dev.listed_states(0) == ["serving", "draining", "unreachable"]
+    });
     assert_eq!(dev.send_request(1, "http", "PUT /v1/kv/data/late", "still served").0, 204);
     crate::send_signal("-TERM", dev.pids()[1]);
-    until("a second signal ends it", || !is_alive(dev.pids()[1]));
+    until_within("a second signal ends it", TIMEOUT, || !is_alive(dev.pids()[1]));
     for region in [0, 2] {
         crate::send_signal("-KILL", dev.pids()[region]);
     }

@@ -152,12 +152,3 @@ pub(crate) async fn delayed_relay(server: &Server, one_way: Duration) -> SocketA
     });
     address
 }
-
-/// Waits until a condition holds.
-pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = tokio::time::Instant::now() + TIMEOUT;
-    while !holds() {
-        assert!(tokio::time::Instant::now() < end, "not in time: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}

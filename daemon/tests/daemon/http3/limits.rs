@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use isochrone_edge::EdgeLimits;
+use isochrone_test_origin::until_async;
 use tokio::time::timeout;
 
-use crate::http3::client::{Client, delayed_relay, endpoint, until};
+use crate::http3::client::{Client, delayed_relay, endpoint};
 use crate::http3::server::{Server, TIMEOUT};
 
 #[tokio::test]
@@ -98,5 +99,5 @@ async fn a_connection_over_the_limit_is_refused_until_another_closes() {
         tokio::time::sleep(Duration::from_millis(20)).await;
         next_client = Client::to(&server, "localhost").await;
     }
-    until("both are forgotten", || held.iter().all(|client| client.quic.close_reason().is_some())).await;
+    until_async("both are forgotten", TIMEOUT, || held.iter().all(|client| client.quic.close_reason().is_some())).await;
 }

@@ -7,9 +7,10 @@ use bytes::{Buf, Bytes};
 use h3::error::Code;
 use isochrone_edge::{ChangeKind, EdgeLimits, WatchEvent};
 use isochrone_ident::{Hlc, Incarnation, Key, NodeId, Version};
+use isochrone_test_origin::until_async;
 use tokio::time::timeout;
 
-use crate::http3::client::{Client, read_response, until};
+use crate::http3::client::{Client, read_response};
 use crate::http3::server::{Server, TIMEOUT, VALUE_BYTES};
 
 /// Bytes with no short repeating pattern.
@@ -141,7 +142,7 @@ async fn a_watch_delivers_each_event_at_once_and_ends_with_its_client() {
         }
     }
     drop(stream);
-    until("the watch ends", || sender.is_gone()).await;
+    until_async("the watch ends", TIMEOUT, || sender.is_gone()).await;
 }
 
 #[tokio::test]
@@ -162,7 +163,7 @@ async fn a_batch_is_processed_line_by_line() {
     let mut stream = client.begin("POST", "/v1/batch", &[("content-type", "application/x-ndjson")]).await.unwrap();
     stream.send_data(Bytes::from("{\"op\":\"put\",\"ns\":\"data\",\"key\":\"a\",\"text\":\"one\"}\n")).await.unwrap();
     let response = timeout(TIMEOUT, stream.recv_response()).await.expect("before the request has ended").unwrap();
-    until("the first line is done", || server.keys.value("a") == b"one").await;
+    until_async("the first line is done", TIMEOUT, || server.keys.value("a") == b"one").await;
     stream.send_data(Bytes::from("{\"op\":\"get\",\"ns\":\"data\",\"key\":\"a\"}\n")).await.unwrap();
     stream.finish().await.unwrap();
     let received = read_response(response, &mut stream).await.unwrap();

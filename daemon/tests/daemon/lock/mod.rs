@@ -5,9 +5,10 @@ mod fake_daemon;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::Method;
+use isochrone_test_origin::until;
 
 use crate::lock::fake_daemon::Cluster;
 
@@ -34,14 +35,6 @@ fn run(cluster: &Cluster, flags: &[&str], script: &str) -> Output {
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
-}
-
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + TIMEOUT;
-    while !holds() {
-        assert!(Instant::now() < end, "not within {} s: {what}", TIMEOUT.as_secs());
-        sleep(Duration::from_millis(10));
-    }
 }
 
 fn send(signal: &str, child: &Child) {

@@ -4,10 +4,10 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use isochrone_test_origin::until;
 use socket2::{SockFilter, SockRef};
 
 use crate::operators::lone_daemon::LoneDaemon;
-use crate::operators::until;
 
 /// Whether the daemon's end of this connection is established.
 fn is_open_at_the_daemon(client: &TcpStream) -> bool {

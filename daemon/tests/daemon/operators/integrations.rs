@@ -7,8 +7,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 
+use isochrone_test_origin::until;
+
 use crate::operators::lone_daemon::LoneDaemon;
-use crate::operators::{isochrone, stderr, until};
+use crate::operators::{isochrone, stderr};
 
 struct RunningSync(Child);
 

@@ -5,9 +5,10 @@ use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Command, Stdio};
 
+use isochrone_test_origin::until;
 use sha2::{Digest, Sha256};
 
-use crate::operators::{TIMEOUT, isochrone, run, until, write_joining};
+use crate::operators::{TIMEOUT, isochrone, run, write_joining};
 
 pub(crate) struct LoneDaemon {
     process: Child,

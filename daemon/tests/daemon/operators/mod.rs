@@ -13,11 +13,12 @@ mod startup;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use isochrone_gossip::PeerIdentity;
 use isochrone_gossip::certs::{CertificatePem, LEAF_VALIDITY, create_ca_for_clients, issue_node};
 use isochrone_ident::{ClusterName, NodeId, Region, WallMicros};
+use isochrone_test_origin::until;
 
 use crate::operators::fake_daemon::FakeDaemon;
 
@@ -40,14 +41,6 @@ fn run(url: &str, words: &[&str]) -> Output {
 
 fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
-}
-
-pub(crate) fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + TIMEOUT;
-    while !holds() {
-        assert!(Instant::now() < end, "not within {} s: {what}", TIMEOUT.as_secs());
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }
 
 /// A CA, and a certificate from it for a daemon at 127.0.0.1 that also works for HTTPS.

@@ -13,7 +13,8 @@ use isochrone_gossip::{
     Admission, Call, Channel, Credentials, Mesh, MeshOptions, PeerIdentity, RealSockets, Refused, Service, ServiceId, Sockets, WallClock,
 };
 use isochrone_ident::{ClusterName, Incarnation, NodeId, Region, StoreId, WallMicros};
-use tokio::time::{Instant, sleep, timeout};
+use isochrone_test_origin::until_async;
+use tokio::time::Instant;
 
 pub const NOW: WallMicros = WallMicros(1_700_000_000_000_000);
 pub const SECOND: Duration = Duration::from_secs(1);
@@ -154,19 +155,9 @@ pub fn sim_address(node: u128) -> SocketAddr {
     SocketAddr::new(ip(node), 7946)
 }
 
-/// Polls until `holds` is true, and panics after `within`.
-pub async fn until(what: &str, within: Duration, holds: impl Fn() -> bool) {
-    let wait = async {
-        while !holds() {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    assert!(timeout(within, wait).await.is_ok(), "not within {within:?}: {what}");
-}
-
 /// Waits until each of the nodes has a connection to each other one.
 pub async fn until_meshed(nodes: &[&Node]) {
-    until("everybody is connected", SECOND * 20, || {
+    until_async("everybody is connected", SECOND * 20, || {
         nodes.iter().all(|a| nodes.iter().all(|b| a.id() == b.id() || a.mesh.is_connected(b.id())))
     })
     .await;

@@ -1,0 +1,32 @@
+//! Waiting for a condition. Each function panics at its timeout, and names `what` it waited for.
+
+use std::time::{Duration, Instant};
+
+/// The default timeout. It is generous even for a busy machine.
+pub const SOON: Duration = Duration::from_secs(40);
+const INTERVAL: Duration = Duration::from_millis(10);
+
+/// Polls until `holds` returns true, for at most [`SOON`].
+#[track_caller]
+pub fn until(what: &str, holds: impl FnMut() -> bool) {
+    until_within(what, SOON, holds);
+}
+
+/// Like [`until`], with another timeout.
+#[track_caller]
+pub fn until_within(what: &str, timeout: Duration, mut holds: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < timeout, "timed out after {timeout:?} waiting until: {what}");
+        std::thread::sleep(INTERVAL);
+    }
+}
+
+/// Like [`until_within`], on tokio's clock.
+pub async fn until_async(what: &str, timeout: Duration, mut holds: impl FnMut() -> bool) {
+    let began = tokio::time::Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < timeout, "timed out after {timeout:?} waiting until: {what}");
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
