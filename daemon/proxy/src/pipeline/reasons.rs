@@ -46,7 +46,9 @@ pub(super) const fn explain_forward(reason: ForwardReason) -> &'static str {
         ForwardReason::Method => "only GET and HEAD without a body use the cache",
         ForwardReason::UriMiss => "nothing was cached under this key",
         ForwardReason::VaryMiss => "the cached variants are for other request headers",
-        ForwardReason::Request => "the request demanded a new response, or has cookies and the entry has no explicit lifetime",
+        ForwardReason::Request => {
+            "the request demanded a new response, or has cookies or an unknown header and the entry has no explicit lifetime"
+        }
         ForwardReason::Stale => "the cached response had expired",
         ForwardReason::Partial => "this part of the file was not cached",
         ForwardReason::Purged => "the cached response was purged",
