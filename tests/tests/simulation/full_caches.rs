@@ -81,7 +81,7 @@ fn c2_a_script_that_has_read_an_outdated_key_does_not_bring_it_back() {
     let old_values = |mutation, offset_ms| {
         let tune: fn(&mut NodeOptions) = |options| options.hints.age_max = Duration::from_secs(3);
         let plan = Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, tune: Some(tune), ..scripted(mutation) };
-        play(&plan, async |s| {
+        play(&plan, async move |s| {
             lock(&s.shared.budgets).extend([1, 2, 4, 5].map(|daemon| (daemon, (64 << 10, 1 << 20))));
             s.settle_with_slots().await;
             let keys = Vec::from_iter((0..16).map(|key| format!("hash{key}")));
