@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from redis.exceptions import ResponseError
 
-from daemons import CACHE, DATA
+from daemons import CACHE, DATA, STRONG
 from system import eventually
 
 INVALIDATE = """
@@ -79,4 +79,9 @@ def test_long_keys_are_replicated_listed_and_deleted(neighbours, database, key):
     for name in names:
         client.hset(name, "field", "value")
     eventually(lambda: sorted(neighbours[2].client(database).scan_iter(f"{key}:*", count=1000)) == names, True)
-    assert client.delete(*names) == len(names)
+    if database == STRONG:
+        with pytest.raises(ResponseError, match="names of strong keys"):
+            client.delete(*names[:9])
+        assert [client.delete(*names[start : start + 8]) for start in range(0, len(names), 8)] == [8] * 10
+    else:
+        assert client.delete(*names) == len(names)

@@ -15,6 +15,7 @@ use isochrone_store::WriteSet;
 use tokio::time::Instant;
 
 use super::messages::{FlushTimes, RedisRequest};
+use super::strong::NAME_BYTES_MAX;
 use super::{BATCH_TIMEOUT, RedisPath, spec_of};
 use crate::cluster::flushes::FLUSHES;
 use crate::cluster::identity::HLC_HIGH;
@@ -68,8 +69,10 @@ impl RedisPath {
         let delete = |key| async move {
             self.write_strong(ns.clone(), key, WriteOp::Delete, Preconditions::default(), Vec::new(), Instant::now() + BATCH_TIMEOUT).await
         };
+        let longest = keys.iter().map(|key| key.as_bytes().len()).fold(1, usize::max);
+        let concurrency = CONCURRENT_DELETES.min(NAME_BYTES_MAX / longest);
         let deletes: Vec<_> = keys.into_iter().map(delete).collect();
-        let deleted = stream::iter(deletes).buffer_unordered(CONCURRENT_DELETES).try_collect().await;
+        let deleted = stream::iter(deletes).buffer_unordered(concurrency).try_collect().await;
         deleted.map_err(|refusal| Refusal::OutcomeUnknown { detail: format!("some keys were not deleted: {refusal}").into() })
     }
 

@@ -291,7 +291,9 @@ impl<'a> Execution<'a> {
         if slots.is_empty() {
             return Ok(());
         }
-        strong::check_key_count(slots.len() + self.keys.keys.iter().filter(|key| key.place == KeyPlace::Strong).count())?;
+        let mut names: Vec<&Key> = keys.iter().filter(|(place, _)| *place == KeyPlace::Strong).map(|(_, loaded)| &loaded.key).collect();
+        names.extend(self.keys.keys.iter().filter(|held| held.place == KeyPlace::Strong).map(|held| &held.loaded.key));
+        strong::check_key_limits(&names)?;
         if may_wait && self.shape.may_write && !self.shape.overwrites && self.strong_guards.is_empty() {
             for slot in BTreeSet::from_iter(slots) {
                 self.strong_guards.push(self.path.state.strong_locks.lock(slot, self.deadline).await?);

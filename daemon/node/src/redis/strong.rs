@@ -22,14 +22,20 @@ use crate::strong::journal::WriteSteps;
 
 /// The most strong keys in one batch.
 const KEYS_MAX: usize = 256;
+/// The most bytes in their names. Every round of a transaction sends all of them to a majority, within the deadline of a small write.
+pub(super) const NAME_BYTES_MAX: usize = 512 << 10;
 /// A copy is as old as the start of its write, which can take a few round trips.
 const GUESS_AGE_MAX_MS: u64 = 1000;
 /// The TTLs that this module passes on count from here, so that deadlines are exact.
 const TTL_ORIGIN: WallMicros = WallMicros(0);
 
-pub(super) fn check_key_count(count: usize) -> Result<(), Refusal> {
-    if count > KEYS_MAX {
+pub(super) fn check_key_limits(keys: &[&Key]) -> Result<(), Refusal> {
+    if keys.len() > KEYS_MAX {
         return Err(Refusal::TransactionTooLarge { what: "strong keys".into(), max: KEYS_MAX as u64, setting: "fixed".into() });
+    }
+    if keys.iter().map(|key| key.as_bytes().len()).sum::<usize>() > NAME_BYTES_MAX {
+        let what = "bytes in the names of strong keys".into();
+        return Err(Refusal::TransactionTooLarge { what, max: NAME_BYTES_MAX as u64, setting: "fixed".into() });
     }
     Ok(())
 }
