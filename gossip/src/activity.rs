@@ -1,6 +1,6 @@
 //! What a link is being used for, and whether its peer still responds (M16).
 //!
-//! The connections of a sparse mesh send almost no keep-alives, so QUIC's idle timeout cannot tell a dead peer from an idle one. A peer
+//! A *quiet* connection sends almost no keep-alives, so QUIC's idle timeout cannot tell a dead peer from an idle one. A peer
 //! counts as dead instead when packets that it has to acknowledge stay unacknowledged.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

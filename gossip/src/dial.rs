@@ -1,6 +1,6 @@
 //! Keeps a connection to every neighbor, dials other connections on demand, and dials the seeds until they are reached.
 //!
-//! In a full mesh every known peer is a neighbor. In a sparse one, only some are (M16).
+//! A daemon's *neighbors* are the members of its region and, if it is a gateway, all other gateways (M16).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,10 +17,10 @@ use crate::peers::Liveness;
 use crate::shared::MeshCore;
 use crate::wire::{CloseCode, Traffic};
 
-/// In a sparse mesh, the additional pause before a dead neighbor is dialed again, by all members of its region except the gateways. A daemon
+/// The additional pause before a dead neighbor is dialed again, by all members of its region except the gateways. A daemon
 /// that restarts dials its neighbors itself.
 const DEAD_NEIGHBOR_PAUSE: Duration = Duration::from_secs(10);
-/// In a sparse mesh, the additional pause before a seed is dialed again, while other peers are connected.
+/// The additional pause before a seed is dialed again, if it need not be a neighbor and other peers are connected.
 const SPARE_SEED_PAUSE: Duration = Duration::from_secs(30);
 
 /// Exponential backoff with jitter between dial attempts.
@@ -71,9 +71,7 @@ pub(crate) async fn dial_name(
 pub(crate) fn maintain_connections(core: &Arc<MeshCore>) {
     let table = core.table.load();
     let mut dialing = lock(&core.dialing);
-    for node in
-        table.peers.iter().filter(|(_, peer)| table.is_neighbor(peer, &core.me.identity.region, core.is_sparse())).map(|(node, _)| node)
-    {
+    for node in table.peers.iter().filter(|(_, peer)| table.is_neighbor(peer, &core.me.identity.region)).map(|(node, _)| node) {
         if dialing.maintained.insert(*node) {
             let (mut left, maintained) = (core.left.subscribe(), maintain_connection(core.clone(), *node));
             // The task holds the socket, so it must not finish a pause after this daemon has left.
@@ -125,7 +123,7 @@ async fn pause_if_dead(core: &MeshCore, node: NodeId) {
     let mut changed = core.changed.subscribe();
     let applies = || {
         let table = core.table.load();
-        core.is_sparse() && !table.gateway && table.get(node).is_some_and(|peer| matches!(peer.liveness, Liveness::Down | Liveness::Left))
+        !table.gateway && table.get(node).is_some_and(|peer| matches!(peer.liveness, Liveness::Down | Liveness::Left))
     };
     drop(timeout(DEAD_NEIGHBOR_PAUSE, async { while applies() && changed.changed().await.is_ok() {} }).await);
 }
@@ -140,16 +138,14 @@ fn record_failure(core: &MeshCore, node: NodeId, error: &HandshakeError) {
     }
     if core.best(node, Traffic::Foreground).is_none() {
         lock(&core.dialing).failures.insert(node, error.to_string());
-        if core.is_sparse() {
-            core.with_peers(|peers, now| peers.unreachable(now, node));
-        }
+        core.with_peers(|peers, now| peers.unreachable(now, node));
         core.notify_link_change();
     }
 }
 
 /// Starts dialing a connection that is needed now, unless an attempt is already in progress or a task maintains it.
 pub(crate) fn dial_once(core: &Arc<MeshCore>, node: NodeId, traffic: Traffic) {
-    let is_maintained = traffic == Traffic::Foreground && (!core.is_sparse() || lock(&core.dialing).maintained.contains(&node));
+    let is_maintained = traffic == Traffic::Foreground && (core.is_neighbor(node) || lock(&core.dialing).maintained.contains(&node));
     if !is_maintained {
         spawn_dial(core, node, traffic);
     }
@@ -195,7 +191,7 @@ pub(crate) async fn seed(core: Arc<MeshCore>, name: String) {
     let mut logged = false;
     // The same list of seeds is often given to all daemons.
     let is_own_address = name == core.me.address;
-    let is_spare = || core.is_sparse() && lock(&core.links).all().next().is_some();
+    let is_spare = || !core.tuning().all_are_gateways && lock(&core.links).all().next().is_some();
     while !is_own_address && !core.has_left() {
         match dial_name(&core, &name, Traffic::Foreground, None).await {
             Ok(link) => {

@@ -21,7 +21,7 @@ const SLOW_EVERY: u64 = 5;
 /// That interval grows by itself for each this many peers.
 const SLOW_PEERS: u64 = 100;
 
-/// In a sparse mesh, a connection to a peer that is no neighbor is closed after this long without a call or a channel (M16).
+/// A connection that was dialed on demand is closed after this long without a call or a channel (M16).
 const IDLE_CLOSE: Duration = Duration::from_secs(30);
 
 /// How long to wait for membership's last datagrams to be sent before closing the connections.
@@ -88,9 +88,9 @@ fn fire_timers(core: &Arc<MeshCore>) {
 
 /// Passes each link's QUIC statistics and call outcomes to membership (M6).
 fn sample_links(core: &MeshCore) {
-    let (now, is_sparse) = (core.now(), core.is_sparse());
+    let now = core.now();
     // Superseded links are sampled too, because they may still carry a lot of traffic.
-    let links: Vec<_> = lock(&core.links).all().filter(|link| !is_sparse || link.activity.is_worth_sampling(now)).cloned().collect();
+    let links: Vec<_> = lock(&core.links).all().filter(|link| !link.is_quiet || link.activity.is_worth_sampling(now)).cloned().collect();
     let mut samples: Vec<_> = links.iter().map(|link| (link, sample(core, link))).collect();
     samples.retain(|(link, _)| link.traffic == Traffic::Foreground && lock(&core.links).is_active(link));
     let call_outcomes = std::mem::take(&mut *lock(&core.call_outcomes));
@@ -104,18 +104,19 @@ fn sample_links(core: &MeshCore) {
     });
 }
 
-/// Closes the idle connections that were dialed on demand, and replaces those whose settings are for the other kind of mesh (M16).
+/// Closes the idle connections that were dialed on demand, and replaces those whose settings are from before the tuning changed (M16).
 fn renew_links(core: &Arc<MeshCore>) {
-    let (now, is_sparse) = (core.now(), core.is_sparse());
+    let now = core.now();
+    let is_quiet = core.is_quiet();
     let links: Vec<_> = lock(&core.links).all().cloned().collect();
     for link in links {
         let is_needed = || link.traffic == Traffic::Foreground && core.is_neighbor(link.node());
         // The other end waits a little longer, in case the dialer's close was lost.
         let idle_max = if link.claim.dialer == core.me.identity.node { IDLE_CLOSE } else { IDLE_CLOSE + IDLE_CLOSE / 6 };
-        if is_sparse && link.activity.idle_time(now) >= idle_max && !is_needed() {
+        if is_quiet && link.activity.idle_time(now) >= idle_max && !is_needed() {
             link.activity.close_as_idle();
             link.close(CloseCode::Superseded, "idle");
-        } else if link.is_quiet != is_sparse && (!is_sparse || is_needed()) && lock(&core.links).is_active(&link) {
+        } else if link.is_quiet != is_quiet && (!is_quiet || is_needed()) && lock(&core.links).is_active(&link) {
             dial::spawn_dial(core, link.node(), link.traffic);
         }
     }
@@ -129,7 +130,7 @@ fn update_gauges(core: &MeshCore) {
         let count = table.peers.values().filter(|peer| peer.liveness == liveness).count();
         metrics::members(liveness, count);
     }
-    for (node, peer) in table.peers.iter().filter(|(node, _)| !core.is_sparse() || core.is_linked(**node)) {
+    for (node, peer) in table.peers.iter().filter(|(node, _)| core.is_neighbor(**node) || core.is_linked(**node)) {
         let name = node.to_string();
         if let Some(offset_ms) = peer.clock_offset_ms {
             metrics::clock_offset(&name, offset_ms);

@@ -36,7 +36,7 @@ const INITIAL_ROUND_TRIP: Duration = Duration::from_millis(200);
 /// a returning daemon would take that long to catch up.
 const INITIAL_WINDOW_BYTES: u64 = 256 << 10;
 
-/// The keep-alive interval and idle timeout of a sparse mesh's connections (M16). The interval is below the 180 s for which firewalls
+/// The keep-alive interval and idle timeout of a quiet connection (M16). The interval is below the 180 s for which firewalls
 /// commonly track an established UDP flow.
 const QUIET_KEEP_ALIVE: Duration = Duration::from_secs(50);
 const QUIET_IDLE_TIMEOUT: Duration = Duration::from_secs(150);
@@ -70,9 +70,9 @@ impl ConnectionIdGenerator for ConnectionIds {
 }
 
 /// Transport settings for both sides of every connection.
-pub(crate) fn transport_of(bounds: &Bounds, is_sparse: bool) -> Arc<TransportConfig> {
+pub(crate) fn transport_of(bounds: &Bounds, is_quiet: bool) -> Arc<TransportConfig> {
     let (keep_alive, idle_timeout) =
-        if is_sparse { (QUIET_KEEP_ALIVE, QUIET_IDLE_TIMEOUT) } else { (bounds.keep_alive, bounds.idle_timeout) };
+        if is_quiet { (QUIET_KEEP_ALIVE, QUIET_IDLE_TIMEOUT) } else { (bounds.keep_alive, bounds.idle_timeout) };
     let mut transport = TransportConfig::default();
     let mut acknowledging = AckFrequencyConfig::default();
     acknowledging.ack_eliciting_threshold(UNACKNOWLEDGED_MAX.into()).reordering_threshold((PACKET_THRESHOLD - 1).into());

@@ -109,7 +109,8 @@ pub(crate) async fn dial(
     traffic: Traffic,
     expect: Option<NodeId>,
 ) -> Result<Arc<PeerLink>, HandshakeError> {
-    let (began, is_quiet) = (Instant::now(), core.is_sparse());
+    let began = Instant::now();
+    let is_quiet = core.is_quiet();
     let config = crate::endpoint::client_config_of(&core.material.load(), core.transport(is_quiet), &core.connection_ids);
     let mut connecting = core.endpoint.connect_with(config, addr, SERVER_NAME).map_err(|e| HandshakeError::Address(e.to_string()))?;
     let within = core.options.bounds.handshake_timeout;
@@ -129,7 +130,9 @@ pub(crate) async fn dial(
 
 /// Performs the handshake on an inbound connection, and counts a failure in the metrics.
 pub(crate) async fn accept(core: &Arc<MeshCore>, incoming: quinn::Incoming) {
-    let (addr, began, is_quiet) = (incoming.remote_address(), Instant::now(), core.is_sparse());
+    let addr = incoming.remote_address();
+    let began = Instant::now();
+    let is_quiet = core.is_quiet();
     let within = core.options.bounds.handshake_timeout;
     let greeted = timeout(within, async {
         let config = crate::endpoint::server_config_of(&core.material.load(), core.transport(is_quiet), core.options.bounds.handshakes_max);

@@ -1,7 +1,7 @@
 //! Per-link health (rule M6). It lets routing avoid a bad link within a second or two, long before SWIM declares a node down.
 //!
-//! Each connected pair exchanges four heartbeats a second. A heartbeat reports how long ago its sender last heard from the receiver, and
-//! how many of the receiver's last sixteen heartbeats arrived. Each side therefore knows the state of both directions:
+//! A gateway sends heartbeats on all of its links. A heartbeat reports how long ago its sender last heard from the receiver, and
+//! how many of the receiver's last sixteen heartbeats arrived. Two gateways therefore know the state of both directions:
 //!
 //! ```text
 //!   we hear them   they hear us
@@ -10,7 +10,7 @@
 //!       no             ?          Silent: a one-way partition towards us, or a dead peer
 //! ```
 //!
-//! In a sparse mesh (M16), heartbeats only carry the clock. A link that does not work is closed instead (see `activity`).
+//! On other links (M16), heartbeats only carry the clock. Such a link is closed if it does not work (see `activity`).
 //!
 //! Call failures expire, so an avoided link is occasionally tried again.
 
@@ -26,8 +26,9 @@ use serde::{Deserialize, Serialize};
 use self::clock::ClockOffsets;
 pub use self::clock::{CLOCK_ALARM_MS, ClockVerdict};
 use self::latency::CallLatencies;
+use crate::tuning::MeshTuning;
 
-/// The heartbeat interval in a mesh of up to [`PEERS_AT_FULL_RATE`] peers. In a larger mesh it grows with the number of peers.
+/// The shortest heartbeat interval with up to [`PEERS_AT_FULL_RATE`] links. With more, it grows with their number up to the maximum.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_millis(500);
 const PEERS_AT_FULL_RATE: u32 = 256;
@@ -175,7 +176,7 @@ impl HeartbeatWindow {
         self.received_bits = self.received_bits.checked_shl(advance).unwrap_or(0) | 1;
         self.expected = self.expected.saturating_add(advance).min(WINDOW);
         self.last = Some((now, beat.sequence));
-        self.every = Duration::from_millis(u64::from(beat.every_ms)).clamp(HEARTBEAT_INTERVAL, HEARTBEAT_INTERVAL_MAX);
+        self.every = Duration::from_millis(u64::from(beat.every_ms)).clamp(HEARTBEAT_INTERVAL, MeshTuning::SPARSE.link_heartbeat);
     }
 
     fn report(&self, now: Duration) -> Option<ReceptionReport> {
@@ -201,10 +202,23 @@ fn loss_permille(received: u32, expected: u32) -> u16 {
     u16::try_from(expected.saturating_sub(received) * 1000 / expected).unwrap_or(1000)
 }
 
+/// The heartbeats of a link, as this end sees them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum HeartbeatMode {
+    /// This end sends none.
+    Off,
+    /// This end sends them, and expects none.
+    Send,
+    /// Both ends send them, so missing ones count against the link.
+    #[default]
+    Exchange,
+}
+
 #[derive(Debug, Default)]
 struct LinkMonitor {
-    /// When the connection was established.
+    /// When the connection was established, or its mode last changed.
     connected: Option<Duration>,
+    mode: HeartbeatMode,
     heartbeats_sent: u32,
     inbound: HeartbeatWindow,
     /// When the peer's last heartbeat arrived, and the reception that it reported.
@@ -223,15 +237,11 @@ impl LinkMonitor {
         if now.saturating_sub(self.failed_at) < FAILURES_AGE { self.failures } else { 0 }
     }
 
-    /// The health of a link in a sparse mesh. Loss is not considered, because an avoided link sends too little to show that it has ended.
-    fn evaluate_without_heartbeats(&self, now: Duration) -> LinkHealth {
-        let (failures, loss_permille) = (self.recent_failures(now), self.path_loss_permille);
-        let state = match (self.connected, failures) {
-            (None, _) => LinkState::Disconnected,
-            (_, FAILURES_MAX..) => LinkState::Failing,
-            _ => LinkState::Healthy,
-        };
-        LinkHealth { state, score: score(state, loss_permille, failures), loss_permille, failures }
+    /// Forgets the heartbeats that have arrived so far.
+    fn restart(&mut self, now: Duration) {
+        self.connected = Some(now);
+        self.inbound = HeartbeatWindow::default();
+        self.peer_report = None;
     }
 
     fn next_heartbeat(&mut self, now: Duration, wall: WallMicros, every: Duration) -> Heartbeat {
@@ -251,9 +261,13 @@ impl LinkMonitor {
 
     fn state(&self, now: Duration, round_trip: Duration, every: Duration, failures: u32, loss_permille: u16) -> LinkState {
         let Some(since) = self.connected else { return LinkState::Disconnected };
+        if self.mode != HeartbeatMode::Exchange {
+            // Loss is not considered, because an avoided link would send too little to show that it has ended.
+            return if failures < FAILURES_MAX { LinkState::Healthy } else { LinkState::Failing };
+        }
         let timeout = |every: Duration| every * HEARTBEATS_MISSED_MAX + JITTER + round_trip / 2;
         let heard_at = self.inbound.last.map_or(since, |(at, _)| at.max(since));
-        if now.saturating_sub(heard_at) > timeout(self.inbound.every.max(HEARTBEAT_INTERVAL)) {
+        if now.saturating_sub(heard_at) > timeout(self.inbound.every.max(every)) {
             return LinkState::Silent;
         }
         if self.peer_silence(now, since) > timeout(every) {
@@ -305,52 +319,36 @@ fn score(state: LinkState, loss_permille: u16, failures: u32) -> u8 {
 #[derive(Debug, Default)]
 pub(crate) struct LinkMonitors {
     links: BTreeMap<NodeId, LinkMonitor>,
-    /// When each link's next heartbeat is due. Empty in a sparse mesh.
-    due: BTreeSet<(Duration, NodeId)>,
-    is_sparse: bool,
-    /// The links that have recent call failures.
-    failing: BTreeSet<NodeId>,
+    connected: BTreeSet<NodeId>,
+    /// The links that get their first heartbeat at once, because a daemon accepts no writes until it has compared its clock.
+    new: BTreeMap<NodeId, Duration>,
+    /// When all links get their next heartbeat.
+    due: Duration,
+    interval_min: Duration,
     changed: bool,
 }
 
 impl LinkMonitors {
-    /// The heartbeat interval. It grows with the number of peers, to limit the heartbeat traffic in a large mesh.
+    /// The heartbeat interval. It grows with the number of links, to limit the heartbeat traffic in a large mesh.
     fn every(&self) -> Duration {
-        let peers = u32::try_from(self.due.len()).unwrap_or(u32::MAX);
-        (HEARTBEAT_INTERVAL * peers / PEERS_AT_FULL_RATE).clamp(HEARTBEAT_INTERVAL, HEARTBEAT_INTERVAL_MAX)
+        let peers = u32::try_from(self.connected.len()).unwrap_or(u32::MAX);
+        (HEARTBEAT_INTERVAL * peers / PEERS_AT_FULL_RATE).clamp(HEARTBEAT_INTERVAL, HEARTBEAT_INTERVAL_MAX).max(self.interval_min)
     }
 
-    /// Switches between a full and a sparse mesh. Every link starts again as if it were new.
-    pub(crate) fn set_sparse(&mut self, now: Duration, is_sparse: bool) {
-        self.is_sparse = is_sparse;
-        self.due.clear();
-        let connected: Vec<NodeId> = self.links.iter_mut().filter_map(|(node, link)| link.connected.take().map(|_| *node)).collect();
-        connected.into_iter().for_each(|node| self.connected(now, node));
-    }
-
-    /// Returns a heartbeat for each of `nodes` in a sparse mesh, and lets old call failures expire.
-    pub(crate) fn heartbeats_to(
-        &mut self,
-        now: Duration,
-        wall: WallMicros,
-        nodes: Vec<NodeId>,
-        every: Duration,
-    ) -> Vec<(NodeId, Heartbeat)> {
-        for node in std::mem::take(&mut self.failing) {
-            self.evaluate(now, node, None);
+    /// Changes the heartbeat interval. Every link starts again as if it were new.
+    pub(crate) fn set_interval(&mut self, now: Duration, interval: Duration) {
+        self.interval_min = interval;
+        self.due = now;
+        for node in self.connected.clone() {
+            self.connected(now, node);
         }
-        nodes.into_iter().filter_map(|node| Some((node, self.links.get_mut(&node)?.next_heartbeat(now, wall, every)))).collect()
     }
 
     /// Records a new or replacement connection.
     pub(crate) fn connected(&mut self, now: Duration, node: NodeId) {
-        let link = self.links.entry(node).or_default();
-        let is_new = link.connected.is_none();
-        link.connected = Some(now);
-        link.inbound = HeartbeatWindow::default();
-        link.peer_report = None;
-        if is_new && !self.is_sparse {
-            self.due.insert((now, node));
+        self.links.entry(node).or_default().restart(now);
+        if self.connected.insert(node) {
+            self.new.insert(node, now);
         }
         self.evaluate(now, node, None);
     }
@@ -358,38 +356,59 @@ impl LinkMonitors {
     pub(crate) fn disconnected(&mut self, now: Duration, node: NodeId) {
         if let Some(link) = self.links.get_mut(&node) {
             link.connected = None;
-            self.due.retain(|(_, due)| *due != node);
+            self.connected.remove(&node);
+            self.new.remove(&node);
             self.evaluate(now, node, None);
         }
     }
 
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.links.remove(&node);
-        self.failing.remove(&node);
-        self.due.retain(|(_, due)| *due != node);
+        self.connected.remove(&node);
+        self.new.remove(&node);
         self.changed = true;
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Duration> {
-        self.due.first().map(|(at, _)| *at)
+        if self.connected.is_empty() {
+            return None;
+        }
+        Some(self.new.values().copied().fold(self.due, Duration::min))
     }
 
-    /// Returns the heartbeats that are due, each with its recipient.
+    /// Evaluates the links that are due, and returns their heartbeats.
     pub(crate) fn due_heartbeats(
         &mut self,
         now: Duration,
         wall: WallMicros,
         round_trip: impl Fn(NodeId) -> Option<Duration>,
+        mode_of: impl Fn(NodeId) -> HeartbeatMode,
     ) -> Vec<(NodeId, Heartbeat)> {
         let every = self.every();
+        let mut nodes: Vec<NodeId> = std::mem::take(&mut self.new).into_keys().collect();
+        if self.due <= now {
+            self.due = now + every;
+            nodes = self.connected.iter().copied().collect();
+        }
         let mut beats = Vec::new();
-        while let Some((_, node)) = self.due.first().copied().filter(|(at, _)| *at <= now) {
-            self.due.pop_first();
-            self.due.insert((now + every, node));
+        for node in nodes {
+            let Some(link) = self.links.get_mut(&node) else { continue };
+            let mode = mode_of(node);
+            if link.mode != mode {
+                link.mode = mode;
+                link.restart(now);
+            }
+            if mode != HeartbeatMode::Off {
+                beats.push((node, link.next_heartbeat(now, wall, every)));
+            }
             self.evaluate(now, node, round_trip(node));
-            beats.extend(self.links.get_mut(&node).map(|link| (node, link.next_heartbeat(now, wall, every))));
         }
         beats
+    }
+
+    /// The connected peers whose heartbeats have stopped.
+    pub(crate) fn silent(&self) -> BTreeSet<NodeId> {
+        self.connected.iter().copied().filter(|node| self.health(*node).state == LinkState::Silent).collect()
     }
 
     /// Records a received heartbeat.
@@ -441,10 +460,7 @@ impl LinkMonitors {
     fn evaluate(&mut self, now: Duration, node: NodeId, round_trip: Option<Duration>) {
         let every = self.every();
         if let Some(link) = self.links.get_mut(&node) {
-            let health = if self.is_sparse { link.evaluate_without_heartbeats(now) } else { link.evaluate(now, round_trip, every) };
-            if self.is_sparse && health.failures > 0 {
-                self.failing.insert(node);
-            }
+            let health = link.evaluate(now, round_trip, every);
             self.changed |= health.state != link.health.state;
             link.health = health;
         }
@@ -467,8 +483,7 @@ impl LinkMonitors {
 
     /// How far that node's clock is ahead of ours, in milliseconds.
     pub(crate) fn clock_offset_ms(&self, now: Duration, node: NodeId) -> Option<i64> {
-        let offsets = &self.links.get(&node)?.offsets;
-        if self.is_sparse { offsets.recent_offset_ms(now) } else { offsets.offset_ms() }
+        self.links.get(&node)?.offsets.offset_ms(now)
     }
 
     /// Compares this node's clock with those of the connected peers.

@@ -4,7 +4,7 @@
 //!     Mesh::call  Mesh::open                Mesh::peers  Mesh::rank  Mesh::round_trips
 //!          |                                          ^ snapshots
 //!     +----v-----+   +---------+   datagrams   +------+------------------------------+
-//!     | rpc      |   | serve   |<------------>| peers (pure): SWIM pools, gateways,  |
+//!     | rpc      |   | serve   |<------------>| peers (pure): SWIM, directory, roles,|
 //!     | channel  |   | Service |   path stats | link health, round-trip matrix       |
 //!     +----+-----+   +----^----+------------->+--------------------------------------+
 //!          |              |
@@ -30,15 +30,15 @@
 //! - **M3** ALPN negotiates the wire version. The current and the previous version are supported.
 //! - **M4** Certificate files are watched and reloaded live. A bundle may hold several CAs. If a file is invalid, the old certificates stay
 //!   in use.
-//! - **M5** Membership is SWIM over datagrams, with one pool per region and gateways between regions. Its timers need no configuration.
+//! - **M5** Membership is SWIM over datagrams, with one pool per region and publishers between regions. Its timers need no configuration.
 //! - **M6** RTTs come from QUIC's path statistics and are gossiped as a matrix. Routing takes each link's health into account.
 //! - **M7** Each peer has two connections, foreground and bulk. Datagram queues are bounded. Congestion control is CUBIC, modified to
 //!   tolerate light packet loss.
 //! - **M8** Every call carries a deadline, and expired calls are dropped. Reads are hedged after the 95th percentile. Retries have a
 //!   budget.
 //! - **M10** A renewed certificate names only the identity that its daemon has proved, and is on disk before it is presented to a peer.
-//! - **M16** In a sparse mesh, a daemon keeps connections only within its region and from gateway to gateway. Others are dialed on demand,
-//!   and closed when they are idle.
+//! - **M16** A daemon keeps connections within its region and from gateway to gateway. Others are dialed on demand, and closed when they
+//!   are idle. By default every daemon is a gateway (`tuning`).
 
 mod activity;
 mod budget;
@@ -72,6 +72,7 @@ mod shared;
 pub mod simnet;
 mod sockets;
 mod tls;
+mod tuning;
 mod wire;
 
 pub use call::{Admission, Call, CallError, Refused, Service};
@@ -90,6 +91,12 @@ pub use round_trips::*;
 pub use sockets::{RealSockets, Sockets};
 pub use tls::{Credentials, TlsError};
 pub use wire::{CloseCode, FrameError, PeerBytes, Profile, ServiceId, Traffic, VERSIONS, WireVersion};
+
+/// Plumbing for the other crates of this workspace. It is not a supported API.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::tuning::MeshTuning;
+}
 
 /// The refusal reason for a call whose response does not fit in a frame. The call has been executed. Peers compare this exact text.
 pub const ANSWER_TOO_LONG: &str = "the answer is longer than a frame may be";

@@ -32,7 +32,7 @@ pub(crate) struct PeerLink {
     pub(crate) claim: LinkClaim,
     /// The totals last reported to the metrics: bytes sent, bytes received, packets lost.
     pub(crate) counted: [AtomicU64; 3],
-    /// Whether this end has the transport settings of a sparse mesh.
+    /// Whether this end sends almost no keep-alives (see `activity`).
     pub(crate) is_quiet: bool,
     pub(crate) activity: LinkActivity,
 }

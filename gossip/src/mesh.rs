@@ -20,6 +20,7 @@ use crate::reload::{self, ReloadError};
 use crate::round_trips::RegionMatrix;
 use crate::shared::{MeshCore, MeshParts};
 use crate::tls::TlsError;
+use crate::tuning::MeshTuning;
 use crate::wire::{PeerBytes, Profile};
 use crate::{Admission, Call, CallError, MeshOptions, PeerIdentity, Service, ServiceId, Sockets, Traffic, dial, driver, metrics, rpc};
 
@@ -153,20 +154,17 @@ impl Mesh {
         self.core.table.load().rank(nodes)
     }
 
-    /// Whether there is a connection to the peer now. In a sparse mesh, a peer also counts if it is alive and the next call would dial it.
+    /// Whether there is a connection to the peer now. A peer also counts if it is alive and the next call would dial it.
     #[must_use]
     pub fn is_connected(&self, node: NodeId) -> bool {
-        self.core.is_linked(node) || self.core.is_sparse() && self.core.table.load().get(node).is_some_and(|peer| peer.link.is_healthy())
+        self.core.is_linked(node) || self.core.table.load().get(node).is_some_and(|peer| peer.link.is_healthy())
     }
 
     /// The peer's incarnation, if it [is connected](Mesh::is_connected).
     #[must_use]
     pub fn reachable_incarnation(&self, node: NodeId) -> Option<Incarnation> {
         let table = self.core.table.load();
-        table
-            .get(node)
-            .filter(|peer| self.core.is_sparse() && peer.link.is_healthy() || self.core.is_linked(node))
-            .map(|peer| peer.incarnation)
+        table.get(node).filter(|peer| peer.link.is_healthy() || self.core.is_linked(node)).map(|peer| peer.incarnation)
     }
 
     /// Whether there is a connection to the peer now, so that a call needs no handshake.
@@ -175,7 +173,7 @@ impl Mesh {
         self.core.is_linked(node)
     }
 
-    /// Whether this daemon keeps a connection to the peer while it has nothing to send. In a full mesh, that is every peer.
+    /// Whether this daemon keeps a connection to the peer while it has nothing to send.
     #[must_use]
     pub fn is_neighbor(&self, node: NodeId) -> bool {
         self.core.is_neighbor(node)
@@ -202,13 +200,20 @@ impl Mesh {
     /// Chooses between a full mesh and a sparse one (M16). All daemons of a cluster must make the same choice. Until the first call, the
     /// mesh is full, unless a peer says that it is sparse.
     pub fn set_sparse(&self, is_sparse: bool) {
-        self.core.with_peers(|peers, now| peers.set_sparse(now, is_sparse));
+        self.core.with_peers(|peers, now| peers.configure(now, MeshTuning::of(!is_sparse)));
     }
 
     /// Whether the mesh is sparse (M16).
     #[must_use]
     pub fn is_sparse(&self) -> bool {
-        self.core.is_sparse()
+        !self.core.tuning().all_are_gateways
+    }
+
+    /// The parameters that [`Mesh::set_sparse`] has selected.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tuning(&self) -> &'static MeshTuning {
+        self.core.tuning()
     }
 
     /// How many daemons of each region gossip with other regions.
@@ -326,7 +331,7 @@ fn build(
         address: options.advertise.clone().unwrap_or_else(|| bound.to_string()),
     };
     let started = Instant::now();
-    let peers_options = PeersOptions { gateways: options.bounds.gateways, ..PeersOptions::new(me.clone(), rng.random()) };
+    let peers_options = PeersOptions { publishers: options.bounds.gateways, ..PeersOptions::new(me.clone(), rng.random()) };
     let peers = PeerTracker::new(peers_options, started.elapsed()).map_err(|e| StartError::Advertise(e.to_string()))?;
     let process = rng.random();
     let parts = MeshParts { options, me, process, endpoint: quic, transport, sockets, service, admission, material, connection_ids, peers };

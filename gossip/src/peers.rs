@@ -9,8 +9,8 @@
 //!
 //! This module is pure. `now` is the monotonic time since the mesh started, and `wall` is the wall clock at that moment.
 
+mod neighbors;
 pub(crate) mod notice;
-mod sparse;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -24,27 +24,21 @@ use isochrone_ident::{Incarnation, NodeId, Region, WallMicros};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
+use self::neighbors::UnreachableMembers;
 use self::notice::PeerNotice;
-use self::sparse::UnreachableMembers;
 pub use self::table::{Liveness, Peer, PeerTable};
 use crate::PeerIdentity;
-use crate::health::{CallOutcome, LinkMonitors, PathSample};
+use crate::health::{CallOutcome, LinkMonitors, LinkState, PathSample};
 use crate::membership::identity::{Address, InvalidAddress, PoolIdentity};
 use crate::membership::view::MemberView;
 use crate::membership::wire::{GossipMessage, MalformedDatagram, ParsedDatagram, RoundTripRow, message_datagram, pages};
 use crate::membership::{MembershipOptions, SwimMembership};
 use crate::round_trips::{MeasuredRoundTrips, RegionMatrix, differs_by};
+use crate::tuning::MeshTuning;
 use crate::wire::Profile;
 
-/// How often a row of the RTT matrix is published if it is unchanged, and the minimum interval if it has changed.
-const ROW_EVERY: Duration = Duration::from_secs(5);
-const ROW_EVERY_MIN: Duration = Duration::from_secs(1);
-
-/// The same in a sparse mesh. A row with a new region is published at once.
-const SPARSE_ROW_EVERY: Duration = Duration::from_secs(300);
-const SPARSE_ROW_EVERY_MIN: Duration = Duration::from_secs(60);
-/// In a sparse mesh, a row is not published early for a change as small as this.
-const SPARSE_ROW_NOISE_MICROS: u32 = 10_000;
+/// How often digests are sent, and the timeouts and the row of the RTT matrix are updated.
+const TICK: Duration = Duration::from_secs(1);
 
 /// How often the measurements in the table are refreshed if nothing else changes.
 const MEASUREMENTS_EVERY: Duration = Duration::from_millis(250);
@@ -66,15 +60,15 @@ pub(crate) struct PeersOptions {
     pub(crate) seed: u64,
     /// The maximum datagram size. It must fit the path with the smallest MTU, and be at least 1,000.
     pub(crate) datagram_bytes_max: usize,
-    /// How many gateways a region has.
-    pub(crate) gateways: usize,
+    /// How many publishers a region has.
+    pub(crate) publishers: usize,
     /// The maximum number of members. Further ones are ignored.
     pub(crate) members_max: usize,
 }
 
 impl PeersOptions {
     pub(crate) fn new(me: Profile, seed: u64) -> Self {
-        Self { me, seed, datagram_bytes_max: 1100, gateways: 2, members_max: 10_000 }
+        Self { me, seed, datagram_bytes_max: 1100, publishers: 2, members_max: 10_000 }
     }
 }
 
@@ -84,12 +78,12 @@ pub(crate) struct PeerTracker {
     membership: SwimMembership,
     links: LinkMonitors,
     round_trips: MeasuredRoundTrips,
+    /// When this node last published its row, and that row.
     row_at: Duration,
-    row_due: Duration,
     last_row: Vec<(Region, u32)>,
     built_at: Option<Duration>,
     tick_due: Duration,
-    /// Whether the cluster file has said if the mesh is sparse.
+    /// Whether the cluster file has selected the tuning.
     is_mesh_configured: bool,
     /// Whether that has changed since the last table.
     has_switched: bool,
@@ -112,14 +106,13 @@ impl PeerTracker {
     /// If this daemon's advertised address is invalid.
     pub(crate) fn new(options: PeersOptions, now: Duration) -> Result<Self, InvalidAddress> {
         let me = PoolIdentity::of(&options.me)?;
-        let PeersOptions { seed, datagram_bytes_max, gateways, members_max, .. } = options;
+        let PeersOptions { seed, datagram_bytes_max, publishers, members_max, .. } = options;
         let node = me.node;
         Ok(Self {
-            membership: SwimMembership::new(MembershipOptions { me, seed, datagram_bytes_max, gateways, members_max }, now),
+            membership: SwimMembership::new(MembershipOptions { me, seed, datagram_bytes_max, publishers, members_max }, now),
             links: LinkMonitors::default(),
             round_trips: MeasuredRoundTrips::new(members_max),
             row_at: now,
-            row_due: now,
             last_row: Vec::new(),
             built_at: None,
             tick_due: now,
@@ -161,11 +154,7 @@ impl PeerTracker {
 
     /// When to call [`PeerTracker::timeout`] next.
     pub(crate) fn next_timeout(&self) -> Duration {
-        self.links
-            .next_timeout()
-            .into_iter()
-            .chain(self.is_sparse().then_some(self.tick_due))
-            .fold(self.membership.next_timeout(), Duration::min)
+        self.links.next_timeout().into_iter().chain([self.tick_due]).fold(self.membership.next_timeout(), Duration::min)
     }
 
     // ---- Events from the connections and the council.
@@ -189,10 +178,7 @@ impl PeerTracker {
         self.links.connected(now, node);
         self.unreachable.remove(&node);
         self.membership.connected(now, identity);
-        if self.is_sparse() {
-            self.greet_sparse(node);
-            self.tick_due = self.tick_due.min(now + sparse::TICK / 4);
-        }
+        self.greet(node);
         Ok(())
     }
 
@@ -258,7 +244,7 @@ impl PeerTracker {
             GossipMessage::Beat(beat) => self.links.on_heartbeat(now, wall, from, &beat, self.round_trips.min(from)),
             GossipMessage::Ask => self.membership.send_member_list(now, from),
             GossipMessage::Suspected { scope, identity, swim } => self.membership.suspected(now, from, scope, &identity, swim),
-            GossipMessage::Sparse => self.peer_is_sparse(now),
+            GossipMessage::Sparse => self.adopt_from_peer(now, &MeshTuning::SPARSE),
             GossipMessage::Digest(digest) => self.membership.digest(now, from, digest),
             GossipMessage::Repair(known) => self.membership.repair(from, known),
             GossipMessage::Leave(record) => self.membership.leave_message(now, from, record)?,
@@ -278,17 +264,13 @@ impl PeerTracker {
             self.links.discount_stall(now, lag);
             self.notice(PeerNotice::Stalled(lag));
         }
-        let round_trips = &self.round_trips;
-        for (node, beat) in self.links.due_heartbeats(now, wall, |node| round_trips.min(node)) {
-            self.sends.push_back((node, message_datagram(&GossipMessage::Beat(beat))));
-        }
-        if self.is_sparse() && self.tick_due <= now {
-            self.tick_due = now + sparse::TICK;
-            self.tick_sparse(now, wall);
-        }
-        if self.row_at <= now {
-            self.row_at = now + ROW_EVERY_MIN;
-            self.round_trips.expire(now);
+        self.send_heartbeats(now, wall);
+        if self.tick_due <= now {
+            self.tick_due = now + TICK;
+            self.expire_unreachable(now);
+            self.membership.send_digests();
+            self.dial_unlinked_regions();
+            self.round_trips.expire(now, self.tuning().row_expires);
             self.tune();
             self.publish_row(now);
         }
@@ -299,20 +281,22 @@ impl PeerTracker {
         self.membership.tune(|node| round_trips.recent_max(node));
     }
 
-    /// If this node is a gateway, publishes its region's row of the RTT matrix when the row has changed or is due.
+    /// If this node is a publisher, publishes its region's row of the RTT matrix when the row has changed or is due.
     fn publish_row(&mut self, now: Duration) {
-        if !self.membership.is_gateway() {
+        if !self.membership.is_publisher() {
             return;
         }
         let table = &self.table;
         let cells = self.round_trips.own_cells(|node| table.get(node).map(|peer| peer.identity.region.clone()));
-        let is_too_soon =
-            self.is_sparse() && now + SPARSE_ROW_EVERY < self.row_due + SPARSE_ROW_EVERY_MIN && cells.len() == self.last_row.len();
-        let noise_micros = if self.is_sparse() { SPARSE_ROW_NOISE_MICROS } else { 0 };
-        if cells.is_empty() || is_too_soon || (now < self.row_due && !differs_by(&self.last_row, &cells, noise_micros)) {
+        let tuning = self.tuning();
+        let age = now.saturating_sub(self.row_at);
+        let has_new_region = cells.len() != self.last_row.len();
+        let has_changed = age >= tuning.row_every_min && differs_by(&self.last_row, &cells, tuning.row_noise_micros);
+        let is_due = has_new_region || has_changed || age >= tuning.row_every;
+        if cells.is_empty() || !is_due {
             return;
         }
-        self.row_due = now + if self.is_sparse() { SPARSE_ROW_EVERY } else { ROW_EVERY };
+        self.row_at = now;
         self.last_row.clone_from(&cells);
         let by = self.membership.next_stamp();
         let recipients = self.membership.recipients();
@@ -326,7 +310,11 @@ impl PeerTracker {
 
     /// How far the clock of each connected gateway is ahead of ours, in milliseconds. A large table's offsets are too old to confirm a jump.
     pub(crate) fn gateway_clock_offsets_ms(&self, now: Duration) -> Vec<(NodeId, i64)> {
-        let gateways = self.membership.links().iter().filter(|node| self.table.get(**node).is_some_and(|peer| peer.gateway));
+        let gateways = self
+            .membership
+            .links()
+            .iter()
+            .filter(|node| self.table.get(**node).is_some_and(|peer| peer.gateway && peer.link.state != LinkState::Silent));
         gateways.filter_map(|node| Some((*node, self.links.clock_offset_ms(now, *node)?))).collect()
     }
 
@@ -334,7 +322,11 @@ impl PeerTracker {
 
     /// Rebuilds the snapshots if needed. Returns whether the change is significant enough to wake watchers.
     pub(crate) fn refresh(&mut self, now: Duration) -> bool {
-        self.dirty |= self.membership.take_changed() | self.links.take_changed();
+        if self.links.take_changed() {
+            self.membership.set_silent_links(self.links.silent());
+            self.dirty = true;
+        }
+        self.dirty |= self.membership.take_changed();
         let matrix = self.round_trips.take_matrix().map(Arc::new);
         let matrix_changed = matrix.is_some();
         if let Some(matrix) = matrix {

@@ -1,8 +1,8 @@
 //! Round-trip times (rule M6): per peer from QUIC's path statistics, and per pair of regions by gossip.
 //!
 //! A path's smoothed RTT includes queueing and retransmission delay. Its minimum over a window approximates the propagation delay. Each
-//! gateway publishes a row that holds, for every region, the median of these minimums over that region's members. Rows are versioned and
-//! expire. A cell of the matrix is the median over the rows of a region's gateways.
+//! publisher publishes a row that holds, for every region, the median of these minimums over that region's members. Rows are versioned and
+//! expire. A cell of the matrix is the median over the rows of a region's publishers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -17,12 +17,6 @@ use crate::membership::wire::{MessageStamp, MessageVersion, RoundTripRow};
 /// A peer's minimum RTT is taken over [`BUCKETS`] buckets of this length, one minute in total.
 const BUCKET: Duration = Duration::from_secs(5);
 const BUCKETS: usize = 12;
-
-/// A row expires if it is not refreshed for this long, which is six times the publishing interval.
-const ROW_EXPIRES: Duration = Duration::from_secs(30);
-
-/// The same in a sparse mesh, where it is three times the publishing interval.
-const SPARSE_ROW_EXPIRES: Duration = Duration::from_secs(900);
 
 /// Longer RTT samples are clamped to this.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(60);
@@ -73,17 +67,12 @@ pub(crate) struct MeasuredRoundTrips {
     windows: BTreeMap<NodeId, RoundTripWindow>,
     rows: BTreeMap<(NodeId, u8), ReceivedRow>,
     rows_max: usize,
-    row_expires: Duration,
     changed: bool,
 }
 
 impl MeasuredRoundTrips {
     pub(crate) fn new(rows_max: usize) -> Self {
-        Self { windows: BTreeMap::new(), rows: BTreeMap::new(), rows_max, row_expires: ROW_EXPIRES, changed: true }
-    }
-
-    pub(crate) fn set_sparse(&mut self, is_sparse: bool) {
-        self.row_expires = if is_sparse { SPARSE_ROW_EXPIRES } else { ROW_EXPIRES };
+        Self { windows: BTreeMap::new(), rows: BTreeMap::new(), rows_max, changed: true }
     }
 
     /// The newest row of each region, as it was received.
@@ -152,9 +141,9 @@ impl MeasuredRoundTrips {
         newer
     }
 
-    pub(crate) fn expire(&mut self, now: Duration) {
+    pub(crate) fn expire(&mut self, now: Duration, age_max: Duration) {
         let before = self.rows.len();
-        self.rows.retain(|_, row| now.saturating_sub(row.at) < self.row_expires);
+        self.rows.retain(|_, row| now.saturating_sub(row.at) < age_max);
         self.changed |= self.rows.len() != before;
     }
 
@@ -278,14 +267,14 @@ mod tests {
         assert!(!trips.take(ms(0), row(1, 1, "us-east", &[("eu-west", 9)])));
         let matrix = trips.take_matrix().expect("it changed");
         assert_eq!(matrix.get(&region("eu-west"), &region("us-east")), Some(ms(75)));
-        trips.expire(ms(29_999));
+        trips.expire(ms(29_999), ms(30_000));
         assert_eq!(trips.take_matrix(), None);
-        trips.expire(ms(30_000));
+        trips.expire(ms(30_000), ms(30_000));
         assert_eq!(trips.take_matrix(), Some(RegionMatrix::default()));
     }
 
     #[test]
-    fn a_cell_is_the_median_over_the_gateways_and_the_mean_of_both_ways() {
+    fn a_cell_is_the_median_over_the_publishers_and_the_mean_of_both_ways() {
         let mut trips = MeasuredRoundTrips::new(10);
         trips.take(ms(0), row(1, 1, "us-east", &[("eu-west", 75_000)]));
         trips.take(ms(0), row(2, 1, "us-east", &[("eu-west", 79_000)]));

@@ -96,7 +96,7 @@ pub(crate) async fn call_addr(core: &Arc<MeshCore>, addr: &str, call: &Call) -> 
 /// Opens a channel. If the peer rejects it, the first receive fails.
 pub(crate) async fn open(core: &Arc<MeshCore>, to: NodeId, service: ServiceId, class: Traffic) -> Result<Channel, CallError> {
     check_body(core, &Bytes::new())?;
-    let deadline = Instant::now() + core.connect_wait();
+    let deadline = Instant::now() + core.connect_wait(to);
     let link = link_to(core, to, class, deadline).await?;
     let hold = ChannelHold { _link: link.activity.begin_channel(core.now()), _permit: None };
     let (mut send, receive) = open_stream(&link, deadline).await?;
@@ -113,7 +113,7 @@ async fn link_to(core: &Arc<MeshCore>, to: NodeId, class: Traffic, deadline: Ins
     if core.table.load().get(to).is_none_or(|peer| peer.liveness == Liveness::Left) {
         return Err(CallError::NoSuchPeer(to));
     }
-    let until = deadline.min(Instant::now() + core.connect_wait());
+    let until = deadline.min(Instant::now() + core.connect_wait(to));
     // Subscribe before checking the links again, so that no change is missed.
     let mut changes = core.link_changes.subscribe();
     loop {

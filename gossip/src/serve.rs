@@ -52,8 +52,8 @@ fn ended(core: &MeshCore, link: &PeerLink, end: &ConnectionError) {
             core.with_peers(|peers, now| peers.left(now, node, link.profile.incarnation));
         }
         // Until the peer reconnects, calls to it fail immediately instead of waiting.
-        let was_idle = core.is_sparse() && (code == Some(CloseCode::Superseded) || link.activity.was_closed_as_idle());
-        if !was_idle && core.is_neighbor(node) && (!core.is_sparse() || lock(&core.dialing).maintained.contains(&node)) {
+        let was_idle = code == Some(CloseCode::Superseded) || link.activity.was_closed_as_idle();
+        if !was_idle && core.is_neighbor(node) && lock(&core.dialing).maintained.contains(&node) {
             lock(&core.dialing).failures.insert(node, format!("the connection ended: {end}"));
         }
         core.with_peers(|peers, now| {

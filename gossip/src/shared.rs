@@ -20,6 +20,7 @@ use crate::peers::notice::PeerNotice;
 use crate::peers::{PeerTable, PeerTracker};
 use crate::round_trips::RegionMatrix;
 use crate::tls::TlsMaterial;
+use crate::tuning::MeshTuning;
 use crate::wire::{CloseCode, Profile, Traffic};
 use crate::{Admission, MeshOptions, Service, Sockets, metrics};
 
@@ -33,10 +34,10 @@ pub(crate) struct MeshCore {
     /// A random id of this process, generated at each start.
     pub(crate) process: u64,
     pub(crate) endpoint: Endpoint,
-    /// The transport settings of a full mesh, and of a sparse one.
+    /// The transport settings of a connection with keep-alives, and of a quiet one.
     transports: [Arc<quinn::TransportConfig>; 2],
-    /// A copy of [`PeerTracker::is_sparse`].
-    is_sparse: AtomicBool,
+    /// Selects the same tuning as [`PeerTracker::tuning`], without the lock.
+    all_are_gateways: AtomicBool,
     pub(crate) sockets: Arc<dyn Sockets>,
     pub(crate) service: Arc<dyn Service>,
     pub(crate) admission: Arc<dyn Admission>,
@@ -153,7 +154,7 @@ impl MeshCore {
             material: ArcSwap::from_pointee(parts.material),
             peers: Mutex::new(parts.peers),
             transports: [parts.transport, crate::endpoint::transport_of(bounds, true)],
-            is_sparse: AtomicBool::new(false),
+            all_are_gateways: AtomicBool::new(true),
             options: parts.options,
             me: parts.me,
             process: parts.process,
@@ -186,25 +187,29 @@ impl MeshCore {
         self.serial.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Whether the mesh is sparse (M16).
-    pub(crate) fn is_sparse(&self) -> bool {
-        self.is_sparse.load(Ordering::Relaxed)
+    pub(crate) fn tuning(&self) -> &'static MeshTuning {
+        MeshTuning::of(self.all_are_gateways.load(Ordering::Relaxed))
     }
 
-    pub(crate) fn transport(&self, is_sparse: bool) -> &Arc<quinn::TransportConfig> {
-        &self.transports[usize::from(is_sparse)]
+    /// Whether new connections are quiet (see `activity`).
+    pub(crate) fn is_quiet(&self) -> bool {
+        !self.tuning().keeps_idle_streams
+    }
+
+    pub(crate) fn transport(&self, is_quiet: bool) -> &Arc<quinn::TransportConfig> {
+        &self.transports[usize::from(is_quiet)]
     }
 
     /// Whether this daemon keeps a connection to `node` while it has nothing to send.
     pub(crate) fn is_neighbor(&self, node: NodeId) -> bool {
         let table = self.table.load();
-        table.get(node).is_some_and(|peer| table.is_neighbor(peer, &self.me.identity.region, self.is_sparse()))
+        table.get(node).is_some_and(|peer| table.is_neighbor(peer, &self.me.identity.region))
     }
 
-    /// How long a call waits for a connection. In a sparse mesh, that may be a whole handshake.
-    pub(crate) fn connect_wait(&self) -> Duration {
+    /// How long a call waits for a connection. For one that is dialed on demand, that may be a whole handshake.
+    pub(crate) fn connect_wait(&self, to: NodeId) -> Duration {
         let bounds = &self.options.bounds;
-        if self.is_sparse() { bounds.connect_wait.max(bounds.handshake_timeout) } else { bounds.connect_wait }
+        if self.is_neighbor(to) { bounds.connect_wait } else { bounds.connect_wait.max(bounds.handshake_timeout) }
     }
 
     pub(crate) fn has_left(&self) -> bool {
@@ -220,7 +225,7 @@ impl MeshCore {
         let sends: Vec<_> = std::iter::from_fn(|| peers.poll_send()).collect();
         let changed = peers.refresh(now);
         let notices: Vec<_> = std::iter::from_fn(|| peers.poll_notice()).collect();
-        self.is_sparse.store(peers.is_sparse(), Ordering::Relaxed);
+        self.all_are_gateways.store(peers.tuning().all_are_gateways, Ordering::Relaxed);
         self.publish_snapshots(&peers);
         let moved = peers.next_timeout() != timer;
         drop(peers);

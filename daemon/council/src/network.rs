@@ -131,7 +131,7 @@ impl RaftNetwork<RaftTypes> for RaftPeer {
     async fn append_entries(&mut self, rpc: AppendRequest, option: RPCOption) -> Result<AppendResponse, RpcError> {
         let pick = |response| if let CouncilResponse::Append(response) = response { Some(response) } else { None };
         let position = (rpc.vote, rpc.entries.last().map_or(rpc.prev_log_id, |entry| Some(entry.log_id)), rpc.leader_commit);
-        // A learner starts no election, so it needs no heartbeats. In a sparse mesh, each would keep a connection open (M16).
+        // A learner starts no election, so it needs no heartbeats. Each would keep an on-demand connection open (M16).
         let is_idle_learner = || self.sender.observations.has_sparse_mesh() && !self.sender.published.state().voters.contains(&self.target);
         if self.acknowledged == Some(position) && is_idle_learner() {
             return Ok(AppendResponse::Success);

@@ -287,7 +287,7 @@ pub enum Mutation {
     NoResend,
     /// T7: a transaction waits until those before it have finished reading and have resolved their intents.
     NoPipelining,
-    /// E14: in a sparse mesh, reports writes as delivered before the replicas have acknowledged them.
+    /// E14: reports writes to the gateways as delivered before the replicas have acknowledged them.
     ReportUndelivered,
     /// R4: sends a forwarded Redis write twice.
     ResendForwarded,

@@ -49,8 +49,8 @@ use messages::{DaemonReport, DaemonSummary, SurveyRequest};
 const STATE_AGE_MAX: Duration = Duration::from_millis(250);
 /// A member that has not reported ready yet is polled this many times more often.
 const STARTUP_POLL_FACTOR: u32 = 8;
-/// In a sparse mesh, members that are serving are polled only for this long after a request for the list of regions.
-const SPARSE_POLL_FOR: Duration = Duration::from_secs(60);
+/// A poll would keep an on-demand connection open, so serving members get one only for this long after a request for the list of regions.
+const POLL_FOR: Duration = Duration::from_secs(60);
 
 /// What the survey reads.
 pub(crate) struct SurveySources {
@@ -191,7 +191,8 @@ impl DaemonSurvey {
             lock(&self.summaries).retain(|known, _| ids.contains(known));
             let is_new =
                 |member| lock(&self.summaries).get(&member).is_none_or(|summary| summary.serving_state() == ServingState::NotReady);
-            let is_wanted = !node.mesh().is_sparse() || lock(&self.regions_requested).is_some_and(|at| at.elapsed() < SPARSE_POLL_FOR);
+            let is_wanted =
+                node.mesh().tuning().keeps_idle_streams || lock(&self.regions_requested).is_some_and(|at| at.elapsed() < POLL_FOR);
             let is_serving =
                 |member| lock(&self.summaries).get(&member).is_some_and(|summary| summary.serving_state() == ServingState::Serving);
             let is_due = |member| is_wanted || !is_serving(member);

@@ -8,8 +8,8 @@ use serde::Serialize;
 /// The number of samples kept per peer.
 const SAMPLES: usize = 6;
 
-/// In a sparse mesh heartbeats are rare, so older samples are ignored. They could be from before a jump, and seem to confirm it.
-const SPARSE_SAMPLE_AGE_MAX: Duration = Duration::from_millis(2500);
+/// Older samples are ignored. They could be from before a jump, and seem to confirm it.
+const SAMPLE_AGE_MAX: Duration = Duration::from_millis(2500);
 
 /// The offset, in milliseconds, at which a clock is reported as wrong: the alarm threshold of rule E4.
 pub const CLOCK_ALARM_MS: i64 = 100;
@@ -48,17 +48,15 @@ impl ClockOffsets {
     /// The offset in milliseconds: positive when the peer's clock is ahead of ours.
     ///
     /// A heartbeat that is delayed, by congestion or by a stall of either process, makes the peer appear behind. No delay makes it appear
-    /// ahead. The largest sample is therefore the most accurate. The second largest is used, in case one is an outlier.
-    pub(crate) fn offset_ms(&self) -> Option<i64> {
-        let mut micros = self.micros.clone();
-        micros.sort_unstable_by(|one, other| other.cmp(one));
-        micros.get(1).or(micros.first()).map(|seen| self.without_queueing_ms(*seen))
-    }
-
-    /// Like [`Self::offset_ms`], from the largest of the recent samples.
-    pub(crate) fn recent_offset_ms(&self, now: Duration) -> Option<i64> {
-        let recent = self.micros.iter().zip(self.arrivals).filter(|(_, at)| now.saturating_sub(*at) < SPARSE_SAMPLE_AGE_MAX);
-        recent.map(|(micros, _)| *micros).max().map(|seen| self.without_queueing_ms(seen))
+    /// ahead. The largest sample is therefore the most accurate. With enough samples the second largest is used, in case one is an outlier.
+    pub(crate) fn offset_ms(&self, now: Duration) -> Option<i64> {
+        let recent = self.micros.iter().zip(self.arrivals).filter(|(_, at)| now.saturating_sub(*at) < SAMPLE_AGE_MAX);
+        let mut micros: Vec<i64> = recent.map(|(micros, _)| *micros).collect();
+        micros.sort_unstable();
+        if micros.len() > SAMPLES / 2 {
+            micros.pop();
+        }
+        micros.last().map(|seen| self.without_queueing_ms(*seen))
     }
 
     fn without_queueing_ms(&self, micros: i64) -> i64 {
@@ -121,7 +119,7 @@ mod tests {
     fn the_offset_is_corrected_by_half_the_round_trip() {
         let mut offsets = ClockOffsets::default();
         offsets.push(Duration::ZERO, WallMicros(1_000_000), WallMicros(1_050_000), Duration::from_millis(100));
-        assert_eq!(offsets.offset_ms(), Some(0));
+        assert_eq!(offsets.offset_ms(Duration::ZERO), Some(0));
     }
 
     #[test]
@@ -130,7 +128,7 @@ mod tests {
             let mut offsets = ClockOffsets::default();
             offsets.push(Duration::ZERO, WallMicros(theirs), WallMicros(10_700_000), Duration::from_millis(100));
             offsets.set_queued(Duration::from_millis(1300));
-            offsets.offset_ms()
+            offsets.offset_ms(Duration::ZERO)
         };
         assert_eq!([10_000_000, 5_000_000, 15_000_000].map(offset), [Some(0), Some(-4350), Some(4350)]);
     }
@@ -140,13 +138,13 @@ mod tests {
         let mut offsets = ClockOffsets::default();
         // The process stalled for six seconds, and then read the heartbeats that had queued up.
         (1..=6).for_each(|sent| offsets.push(Duration::ZERO, WallMicros(sent * 1_000_000), WallMicros(7_000_000), Duration::ZERO));
-        assert_eq!(offsets.offset_ms(), Some(-2000));
+        assert_eq!(offsets.offset_ms(Duration::ZERO), Some(-2000));
         (7..=8).for_each(|sent| offsets.push(Duration::ZERO, WallMicros(sent * 1_000_000), WallMicros(sent * 1_000_000), Duration::ZERO));
-        assert_eq!(offsets.offset_ms(), Some(0), "two timely heartbeats are enough");
+        assert_eq!(offsets.offset_ms(Duration::ZERO), Some(0), "two timely heartbeats are enough");
         // If our clock stays ahead, that is detected after five heartbeats.
         let found = (9..).find(|&at| {
             offsets.push(Duration::ZERO, WallMicros(at * 1_000_000), WallMicros(at * 1_000_000 + 60_000_000), Duration::ZERO);
-            offsets.offset_ms() == Some(-60_000)
+            offsets.offset_ms(Duration::ZERO) == Some(-60_000)
         });
         assert_eq!(found, Some(13));
     }
@@ -156,7 +154,7 @@ mod tests {
         let mut offsets = ClockOffsets::default();
         (0..4).for_each(|_| offsets.push(Duration::ZERO, WallMicros(5_000), WallMicros(0), Duration::ZERO));
         offsets.push(Duration::ZERO, WallMicros(u64::MAX), WallMicros(0), Duration::MAX);
-        assert_eq!(offsets.offset_ms(), Some(5));
+        assert_eq!(offsets.offset_ms(Duration::ZERO), Some(5));
     }
 
     #[test]

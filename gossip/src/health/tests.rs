@@ -33,7 +33,7 @@ impl Pair {
         let until = self.now + time;
         while self.now < until {
             for end in 0..2 {
-                let beats = self.ends[end].due_heartbeats(self.now, self.wall(end), |_| Some(ms(40)));
+                let beats = self.ends[end].due_heartbeats(self.now, self.wall(end), |_| Some(ms(40)), |_| HeartbeatMode::Exchange);
                 for (_, beat) in beats {
                     self.sent += 1;
                     let lost = self.lose_every.is_some_and(|n| self.sent.is_multiple_of(n));
@@ -132,7 +132,7 @@ fn a_local_stall_does_not_make_peers_appear_silent() {
     pair.run(ms(2000));
     let end = &mut pair.ends[0];
     end.discount_stall(pair.now + ms(30_000), ms(30_000));
-    end.due_heartbeats(pair.now + ms(30_000), WallMicros(0), |_| None);
+    end.due_heartbeats(pair.now + ms(30_000), WallMicros(0), |_| None, |_| HeartbeatMode::Exchange);
     assert_eq!(end.health(THEM).state, LinkState::Healthy);
 }
 
@@ -165,4 +165,17 @@ fn a_duplicate_or_reordered_heartbeat_is_ignored() {
     links.on_heartbeat(ms(10), WallMicros(0), THEM, &beat(u32::MAX), None);
     links.on_heartbeat(ms(1500), WallMicros(0), THEM, &beat(3), None);
     assert_eq!(links.health(THEM).state, LinkState::Silent);
+}
+
+#[test]
+fn m16_missing_heartbeats_count_only_from_the_time_that_both_ends_are_gateways() {
+    let mut links = LinkMonitors::default();
+    links.connected(Duration::ZERO, THEM);
+    let mut tick = |now, mode| {
+        let sent = links.due_heartbeats(ms(now), WallMicros(0), |_| None, |_| mode).len();
+        (sent, links.health(THEM).state)
+    };
+    assert_eq!([0, 9000].map(|now| tick(now, HeartbeatMode::Off)), [(0, LinkState::Healthy); 2]);
+    assert_eq!([10_000, 19_000].map(|now| tick(now, HeartbeatMode::Send)), [(1, LinkState::Healthy); 2]);
+    assert_eq!([20_000, 21_000].map(|now| tick(now, HeartbeatMode::Exchange)), [(1, LinkState::Healthy), (1, LinkState::Silent)]);
 }

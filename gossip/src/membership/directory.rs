@@ -113,8 +113,8 @@ impl NodeDirectory {
         self.digests.get(region).copied().unwrap_or(0)
     }
 
-    /// The gateways of every region except `own_region`: the `count` lowest active node ids of each.
-    pub(crate) fn gateways_elsewhere(&self, own_region: &Region, count: usize) -> Vec<&PoolIdentity> {
+    /// The publishers of every region except `own_region`: the `count` lowest active node ids of each.
+    pub(crate) fn publishers_elsewhere(&self, own_region: &Region, count: usize) -> Vec<&PoolIdentity> {
         let mut taken: BTreeMap<&Region, usize> = BTreeMap::new();
         let remote = self.records().filter(|record| record.is_active() && record.identity.region != *own_region);
         remote

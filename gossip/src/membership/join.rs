@@ -1,27 +1,25 @@
-//! Discovery: announces this node to connected peers that are missing from a pool, and requests member lists to find unknown nodes.
+//! Discovery: announces this node to connected peers that are missing from its pool, and requests member lists to find unknown nodes.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use isochrone_ident::{NodeId, Region};
+use isochrone_ident::NodeId;
 use rand::RngExt;
 use rand::seq::{IteratorRandom, SliceRandom};
 
 use super::SwimMembership;
 use super::directory::MemberRecord;
 use super::identity::PoolIdentity;
-use super::pool::is_active;
 use super::wire::GossipMessage;
 use crate::peers::Liveness;
 
-/// The most announcements per pool in one round.
+/// The most announcements in one round.
 const ANNOUNCE_MAX: usize = 4;
 
-/// How often a node that knows other members requests a member list. This repairs missed updates.
+/// How often a node that knows other members requests a member list, until it gets digests.
 const LIST_REQUEST_EVERY: Duration = Duration::from_secs(30);
 
-/// The same in a sparse mesh, where digests repair missed updates.
-const LIST_REQUEST_WHEN_SPARSE_EVERY: Duration = Duration::from_secs(3600);
+/// The same afterwards.
+const LIST_REQUEST_WITH_DIGESTS_EVERY: Duration = Duration::from_secs(3600);
 
 /// How often a node that knows no other member requests a member list.
 const LIST_REQUEST_WHEN_ALONE_EVERY: Duration = Duration::from_secs(1);
@@ -36,14 +34,8 @@ impl SwimMembership {
     /// Announces this node to connected peers that should share a pool with it but do not yet. Repeats each round until they do.
     pub(super) fn announce(&mut self, now: Duration) {
         let locals = self.missing_locals();
-        let gateways = self.missing_gateways();
         for identity in self.random_sample(locals) {
             self.local.announce(now, identity, &mut self.health);
-        }
-        for identity in self.random_sample(gateways) {
-            if let Some(wide) = &mut self.wide {
-                wide.announce(now, identity, &mut self.health);
-            }
         }
     }
 
@@ -71,21 +63,6 @@ impl SwimMembership {
         missing.filter(|contact| contact.region == *self.own_region() && !self.is_left(contact.node)).cloned().collect()
     }
 
-    /// The connected gateways that are missing from the wide pool, plus one random node from the regions that have no gateway in it. A node
-    /// that is not a gateway responds with its member list, which identifies the gateways.
-    fn missing_gateways(&mut self) -> Vec<PoolIdentity> {
-        let Some(wide) = &self.wide else { return Vec::new() };
-        let mut wanted: BTreeSet<NodeId> = self.gateways();
-        wanted.extend(self.directory.gateways_elsewhere(self.own_region(), self.options.gateways).iter().map(|identity| identity.node));
-        let present: BTreeSet<&Region> = wide.members().filter(|member| is_active(member)).map(|member| &member.id().region).collect();
-        let candidates =
-            self.connected_contacts().filter(|contact| contact.region != *self.own_region() && !present.contains(&contact.region));
-        let candidate_ids = candidates.map(|contact| contact.node).collect::<Vec<_>>();
-        wanted.extend(candidate_ids.into_iter().choose(&mut self.rng));
-        let missing = self.connected_contacts().filter(|contact| wanted.contains(&contact.node));
-        missing.filter(|contact| !self.wide.as_ref().is_some_and(|wide| wide.is_active(contact.node))).cloned().collect()
-    }
-
     /// Requests a member list from one peer, if a request is due.
     pub(super) fn request_members(&mut self, now: Duration) {
         if now < self.due.request_members {
@@ -93,39 +70,47 @@ impl SwimMembership {
         }
         let Some(peer) = self.pick_member_list_source() else { return };
         let alone = self.local.active_count() == 0 && self.directory.records().count() <= 1;
-        let every = match (alone, self.is_sparse) {
-            (true, _) => LIST_REQUEST_WHEN_ALONE_EVERY,
-            // A new member may know no other member of its region yet, and then gets digests from no gateway.
-            (false, true) if self.local.active_count() > 0 || self.linked_regions().len() > 1 => LIST_REQUEST_WHEN_SPARSE_EVERY,
-            (false, _) => LIST_REQUEST_EVERY,
+        // A new member may know no other member of its region yet, and then gets digests from no publisher.
+        let gets_digests = self.local.active_count() > 0 || self.linked_regions().len() > 1;
+        let every = if alone {
+            LIST_REQUEST_WHEN_ALONE_EVERY
+        } else if gets_digests {
+            LIST_REQUEST_WITH_DIGESTS_EVERY
+        } else {
+            LIST_REQUEST_EVERY
         };
         self.due.request_members = now + every.mul_f64(self.rng.random_range(0.8..1.2));
         self.send([peer], &GossipMessage::Ask);
     }
 
-    /// A gateway picks a node in another region, and other nodes pick a gateway. The fallback is any connected peer.
+    /// A publisher picks a node in another region, and other nodes pick a publisher. The fallback is any connected peer.
     fn pick_member_list_source(&mut self) -> Option<NodeId> {
-        let gateways = self.gateways();
-        let suits = |contact: &PoolIdentity| match self.is_gateway {
+        let publishers = self.publishers();
+        let suits = |contact: &PoolIdentity| match self.is_publisher {
             true => contact.region != *self.own_region(),
-            false => gateways.contains(&contact.node),
+            false => publishers.contains(&contact.node),
         };
         let connected: Vec<(NodeId, bool)> = self.connected_contacts().map(|contact| (contact.node, suits(contact))).collect();
         let suitable = connected.iter().filter(|(_, suits)| *suits).choose(&mut self.rng).copied();
         suitable.or_else(|| connected.iter().choose(&mut self.rng).copied()).map(|(node, _)| node)
     }
 
-    /// Sends a peer the records of all active members, and in a sparse mesh of the dead ones too. Each peer gets at most one list per second.
+    /// Notifies a peer if the tuning is not the default.
+    pub(crate) fn send_tuning(&mut self, to: NodeId) {
+        if !self.tuning.all_are_gateways {
+            self.send([to], &GossipMessage::Sparse);
+        }
+    }
+
+    /// Sends a peer the records of all members. Each peer gets at most one list per second.
     pub(crate) fn send_member_list(&mut self, now: Duration, to: NodeId) {
         let early = |at: &Duration| now.saturating_sub(*at) < LIST_INTERVAL_MIN;
         if self.has_left || !self.links.contains(&to) || self.list_sent_at.get(&to).is_some_and(early) {
             return;
         }
         self.list_sent_at.insert(to, now);
-        if self.is_sparse {
-            self.send([to], &GossipMessage::Sparse);
-        }
-        let mut records: Vec<MemberRecord> = self.records().into_values().filter(|record| record.is_active() || self.is_sparse).collect();
+        self.send_tuning(to);
+        let mut records: Vec<MemberRecord> = self.records().into_values().collect();
         records.push(self.own_record(Liveness::Alive));
         let pages = super::wire::pages(records, self.options.datagram_bytes_max);
         for page in pages.into_iter().take(LIST_PAGES_MAX) {

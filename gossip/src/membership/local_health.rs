@@ -60,6 +60,11 @@ impl LocalHealth {
 
     pub(crate) fn probe_acked(&mut self, node: NodeId) {
         self.last_probe_acked.insert(node, true);
+        self.recover();
+    }
+
+    /// Lowers the score by one.
+    pub(crate) fn recover(&mut self) {
         self.score = self.score.saturating_sub(1);
     }
 
@@ -68,6 +73,11 @@ impl LocalHealth {
         if self.most_probes_fail() {
             self.raise(1);
         }
+    }
+
+    /// Counts a peer among the unresponsive ones before its turn to be probed comes.
+    pub(crate) fn link_went_silent(&mut self, node: NodeId) {
+        self.last_probe_acked.insert(node, false);
     }
 
     /// Records that this node refuted a suspicion, which suggests that it was slow.

@@ -3,38 +3,37 @@
 //! ```text
 //!   region us-east                         region eu-west
 //!   +--------------------------+           +--------------------------+
-//!   | local pool: all members  |           | local pool: all members  |
-//!   |   gateways: the 2 lowest |           |   gateways               |
+//!   | SWIM pool: all members   |           | SWIM pool: all members   |
+//!   | publishers: the 2 lowest |           | publishers               |
 //!   +-----------|--------------+           +------------|-------------+
-//!               +------------- wide pool --------------+      gateways only
-//!        summaries of a region's members ->  <- summaries
-//!   gateways relay updates from other regions to their own region's members
+//!               +----- records, digests and reports ----+
+//!   publishers relay updates from other regions to their own region's members
 //! ```
 //!
-//! - A *pool* is one SWIM group. Each region has a local pool, and the gateways of all regions form the wide pool. The gateways are the
-//!   lowest active node ids in a local pool, so no election is needed, and a failed gateway is replaced as soon as its pool detects the
-//!   failure.
-//! - Members of other regions are kept in a [`directory`] of versioned records. Merging is commutative, associative and idempotent. If no
-//!   gateway of a region responds, the wide pool marks the region as unreachable ([`reachability`]).
+//! - A *pool* is one SWIM group, and each region has one. Its [`publisher`]s are the lowest active node ids, so no election is needed, and
+//!   a failed one is replaced as soon as its pool detects the failure. A publisher is always a gateway (M16).
+//! - Members of other regions are kept in a [`directory`] of versioned records. Merging is commutative, associative and idempotent, and
+//!   [`digest`]s repair lost updates.
+//! - A publisher judges a whole region by its links to it ([`reachability`]).
 //! - Timeouts follow the measured RTTs ([`timing`]), and a node checks its own health before it suspects others ([`local_health`]).
-//! - A sparse mesh has no wide pool, and repairs the directory by digests ([`sparse`]).
 //! - Announcements to a new peer are repeated until it responds, because the first datagram on a new connection may be lost.
 //!
 //! This module is pure. The time is an argument of every call, randomness comes from a seed, and datagrams are returned as values. The same
 //! seed and the same calls produce the same datagrams.
 
+mod digest;
 pub(crate) mod directory;
-mod gateway;
 pub(crate) mod identity;
 mod join;
 pub(crate) mod local_health;
 pub(crate) mod pool;
+mod publisher;
 pub(crate) mod reachability;
-mod sparse;
 #[cfg(test)]
 mod tests;
 pub(crate) mod timing;
 pub(crate) mod view;
+mod wide_pool;
 pub(crate) mod wire;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -46,17 +45,18 @@ use isochrone_ident::{Incarnation, NodeId, Region};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use self::digest::DigestRepair;
 use self::directory::{MemberRecord, NodeDirectory};
 use self::identity::{Address, PoolIdentity};
 use self::local_health::{LAG_ALLOWED, LocalHealth};
 use self::pool::{PoolEvent, SwimPool};
-use self::reachability::{GatewayReports, RegionReachability};
-use self::sparse::DigestRepair;
+use self::reachability::{PublisherReports, RegionReachability};
 use self::timing::{PoolScope, p99};
 use self::wire::{GossipMessage, MalformedDatagram, MessageStamp, MessageVersion, ReachReport, message_datagram, pool_datagram};
 use crate::peers::Liveness;
+use crate::tuning::MeshTuning;
 
-/// How often the periodic tasks run: gateway selection, publishing, announcements and member list requests.
+/// How often the periodic tasks run: publisher selection, publishing, announcements and member list requests.
 const MAINTENANCE_EVERY: Duration = Duration::from_millis(250);
 
 /// How often the directory drops the records of nodes that died long ago.
@@ -68,7 +68,7 @@ pub(crate) struct MembershipOptions {
     pub(crate) me: PoolIdentity,
     pub(crate) seed: u64,
     pub(crate) datagram_bytes_max: usize,
-    pub(crate) gateways: usize,
+    pub(crate) publishers: usize,
     pub(crate) members_max: usize,
 }
 
@@ -77,7 +77,6 @@ pub(crate) struct MembershipOptions {
 struct TaskSchedule {
     maintenance: Duration,
     expire: Duration,
-    refresh: Duration,
     report: Duration,
     request_members: Duration,
 }
@@ -88,19 +87,21 @@ pub(crate) struct SwimMembership {
     rng: StdRng,
     health: LocalHealth,
     started: Duration,
-    is_sparse: bool,
-    is_gateway: bool,
-    /// When this node last became a gateway.
+    tuning: &'static MeshTuning,
+    is_publisher: bool,
+    /// When this node last became a publisher.
     elected_at: Duration,
     local: SwimPool,
-    /// Exists while this node is a gateway in a full mesh.
+    /// Exists once a daemon of an earlier release has addressed it ([`wide_pool`]).
     wide: Option<SwimPool>,
-    /// The `rejoins` of this node's next identity in the wide pool. It must supersede the identity that last left the pool.
-    wide_rejoins: u32,
     directory: NodeDirectory,
-    reports: GatewayReports,
+    /// The reports of this region's publishers, and those of other regions'.
+    reports: PublisherReports,
+    remote_reports: PublisherReports,
     contacts: BTreeMap<NodeId, PoolIdentity>,
     links: BTreeSet<NodeId>,
+    /// The links whose heartbeats have stopped.
+    silent_links: BTreeSet<NodeId>,
     forgotten: BTreeSet<NodeId>,
     list_sent_at: BTreeMap<NodeId, Duration>,
     published: BTreeMap<NodeId, MemberRecord>,
@@ -124,22 +125,23 @@ impl SwimMembership {
         let mut rng = StdRng::seed_from_u64(options.seed);
         let local = SwimPool::new(PoolScope::Local, options.me.clone(), options.datagram_bytes_max.saturating_sub(1), rng.random());
         let directory = NodeDirectory::new(options.members_max);
-        let due = TaskSchedule { maintenance: now, expire: now, refresh: now, report: now, request_members: now };
+        let due = TaskSchedule { maintenance: now, expire: now, report: now, request_members: now };
         let mut membership = Self {
             options,
             rng,
             health: LocalHealth::default(),
             started: now,
-            is_sparse: false,
-            is_gateway: false,
+            tuning: &MeshTuning::FULL,
+            is_publisher: false,
             elected_at: now,
             local,
             wide: None,
-            wide_rejoins: 0,
             directory,
-            reports: GatewayReports::default(),
+            reports: PublisherReports::default(),
+            remote_reports: PublisherReports::default(),
             contacts: BTreeMap::new(),
             links: BTreeSet::new(),
+            silent_links: BTreeSet::new(),
             forgotten: BTreeSet::new(),
             list_sent_at: BTreeMap::new(),
             published: BTreeMap::new(),
@@ -177,13 +179,29 @@ impl SwimMembership {
         self.rejoined
     }
 
-    /// Whether this node is one of its region's gateways.
-    pub(crate) fn is_gateway(&self) -> bool {
-        self.is_gateway
+    /// Whether this node is one of its region's publishers.
+    pub(crate) fn is_publisher(&self) -> bool {
+        self.is_publisher
     }
 
-    pub(crate) fn is_sparse(&self) -> bool {
-        self.is_sparse
+    /// Whether this node keeps links to other regions (M16).
+    pub(crate) fn is_gateway(&self) -> bool {
+        self.tuning.all_are_gateways || self.is_publisher
+    }
+
+    pub(crate) fn tuning(&self) -> &'static MeshTuning {
+        self.tuning
+    }
+
+    pub(crate) fn set_tuning(&mut self, now: Duration, tuning: &'static MeshTuning) {
+        self.tuning = tuning;
+        self.changed = true;
+        self.due.request_members = now;
+    }
+
+    /// The nodes to which there is a connection.
+    pub(crate) fn links(&self) -> &BTreeSet<NodeId> {
+        &self.links
     }
 
     /// Whether something visible changed since the last call.
@@ -196,11 +214,10 @@ impl SwimMembership {
     }
 
     pub(crate) fn next_timeout(&self) -> Duration {
-        let pools = [self.local.next_timeout(), self.wide.as_ref().and_then(SwimPool::next_timeout)];
-        pools.into_iter().flatten().fold(self.due.maintenance, Duration::min)
+        self.local.next_timeout().into_iter().fold(self.due.maintenance, Duration::min)
     }
 
-    /// Fires the timers that are due. If the call is late, this process was stalled: the local health score rises, and the pools' timers
+    /// Fires the timers that are due. If the call is late, this process was stalled: the local health score rises, and the pool's timers
     /// are postponed by the lag. Returns the lag in that case.
     pub(crate) fn timeout(&mut self, now: Duration) -> Option<Duration> {
         if self.has_left {
@@ -211,12 +228,9 @@ impl SwimMembership {
         let lagged = lag > LAG_ALLOWED;
         if lagged {
             self.health.lagged(lag);
-            self.pools().for_each(|pool| pool.shift(lag));
+            self.local.shift(lag);
         }
         self.local.timeout(now, &mut self.health);
-        if let Some(wide) = &mut self.wide {
-            wide.timeout(now, &mut self.health);
-        }
         if self.due.maintenance <= now {
             self.due.maintenance = now + MAINTENANCE_EVERY;
             self.maintenance(now);
@@ -225,14 +239,14 @@ impl SwimMembership {
         lagged.then_some(lag)
     }
 
-    fn pools(&mut self) -> impl Iterator<Item = &mut SwimPool> {
-        std::iter::once(&mut self.local).chain(&mut self.wide)
-    }
-
     fn maintenance(&mut self, now: Duration) {
         if self.due.expire <= now {
             self.due.expire = now + EXPIRE_EVERY;
             self.changed |= self.directory.expire(now);
+        }
+        if self.local.active_count() == 0 {
+            // There is no probe whose acknowledgement would do it.
+            self.health.recover();
         }
         self.expire_reports(now);
         self.watch_unlinked(now);
@@ -240,42 +254,29 @@ impl SwimMembership {
         self.request_members(now);
         self.notify_suspects();
         self.notify_down_members();
-        self.publish(now);
+        self.publish();
         self.report(now);
     }
 
-    /// Adapts the pools' timeouts to the measured RTTs (M6). `round_trip` returns a node's RTT, if it is known.
+    /// Adapts the pool's timeouts to the measured RTTs (M6). `round_trip` returns a node's RTT, if it is known.
     pub(crate) fn tune(&mut self, round_trip: impl Fn(NodeId) -> Option<Duration>) {
-        let is_sparse = self.is_sparse;
-        self.pools().for_each(|pool| {
-            let measured = pool.members().filter_map(|member| round_trip(member.id().node)).collect();
-            pool.tune(p99(measured), is_sparse);
-        });
+        let measured = self.local.members().filter_map(|member| round_trip(member.id().node)).collect();
+        self.local.tune(p99(measured), self.tuning);
     }
 
-    /// Collects the pools' datagrams and events, and re-evaluates whether this node is a gateway.
+    /// Collects the pool's datagrams and events, and re-evaluates whether this node is a publisher.
     pub(crate) fn process_pool_output(&mut self, now: Duration) {
-        let mut events = Vec::new();
-        self.drain_pools(&mut events);
-        for event in events {
+        while let Some((to, data)) = self.local.poll_send() {
+            self.sends.push_back((to, pool_datagram(PoolScope::Local, &data)));
+        }
+        while let Some(event) = self.local.poll_event() {
             self.changed = true;
             if let PoolEvent::Rejoined(_) = event {
                 self.rejoined += 1;
             }
             self.due.maintenance = self.due.maintenance.min(now + MAINTENANCE_EVERY / 5);
         }
-        if self.elect(now) {
-            self.drain_pools(&mut Vec::new());
-        }
-    }
-
-    fn drain_pools(&mut self, events: &mut Vec<PoolEvent>) {
-        for pool in std::iter::once(&mut self.local).chain(&mut self.wide) {
-            while let Some((to, data)) = pool.poll_send() {
-                self.sends.push_back((to, pool_datagram(pool.scope(), &data)));
-            }
-            events.extend(std::iter::from_fn(|| pool.poll_event()));
-        }
+        self.elect(now);
     }
 
     fn send(&mut self, to: impl IntoIterator<Item = NodeId>, message: &GossipMessage) {
@@ -332,16 +333,16 @@ impl SwimMembership {
         self.process_pool_output(now);
     }
 
-    /// Records that the last connection to `node` has closed. Its liveness is left to the pools.
+    /// Records that the last connection to `node` has closed. Its liveness is left to the pool.
     pub(crate) fn disconnected(&mut self, node: NodeId) {
         self.links.remove(&node);
         self.repairs.remove(&node);
     }
 
-    /// Removes a node that the council has removed from the table and the pools. Gossip cannot bring it back.
+    /// Removes a node that the council has removed from the table and the pool. Gossip cannot bring it back.
     pub(crate) fn forget(&mut self, now: Duration, node: NodeId) {
         if let Some(record) = self.record(node) {
-            self.pools_saw_down(now, &record.identity);
+            self.pool_saw_down(now, &record.identity);
         }
         self.forgotten.insert(node);
         self.contacts.remove(&node);
@@ -362,14 +363,11 @@ impl SwimMembership {
         }
     }
 
-    fn pools_saw_down(&mut self, now: Duration, identity: &PoolIdentity) {
-        let Self { local, wide, health, .. } = self;
-        for pool in std::iter::once(local).chain(wide) {
-            let known =
-                pool.members().map(Member::id).find(|id| id.node == identity.node && id.incarnation <= identity.incarnation).cloned();
-            if let Some(known) = known {
-                pool.saw_down(now, known, health);
-            }
+    fn pool_saw_down(&mut self, now: Duration, identity: &PoolIdentity) {
+        let known =
+            self.local.members().map(Member::id).find(|id| id.node == identity.node && id.incarnation <= identity.incarnation).cloned();
+        if let Some(known) = known {
+            self.local.saw_down(now, known, &mut self.health);
         }
     }
 
@@ -380,9 +378,8 @@ impl SwimMembership {
         }
         let leave_message = GossipMessage::Leave(self.own_record(Liveness::Left));
         self.send(self.links.clone(), &leave_message);
-        let Self { local, wide, health, .. } = self;
-        std::iter::once(local).chain(wide).for_each(|pool| pool.leave(now, health));
-        self.drain_pools(&mut Vec::new());
+        self.local.leave(now, &mut self.health);
+        self.process_pool_output(now);
     }
 
     // ---- Datagrams.
@@ -392,18 +389,9 @@ impl SwimMembership {
         if self.has_left || self.forgotten.contains(&from) {
             return Ok(());
         }
-        let region = self.options.me.region.clone();
-        let pool = match scope {
-            PoolScope::Local => Some(&mut self.local),
-            PoolScope::Wide => self.wide.as_mut(),
-        };
-        let result = match pool {
-            Some(pool) => pool.datagram(now, from, &region, data, &mut self.health),
-            // The sender wrongly believes that this node is a gateway. The member list shows it the real ones.
-            None => {
-                self.send_member_list(now, from);
-                Ok(())
-            }
+        let result = match scope {
+            PoolScope::Local => self.local.datagram(now, from, &self.options.me.region, data, &mut self.health),
+            PoolScope::Wide => self.wide_pool_datagram(now, from, data),
         };
         self.process_pool_output(now);
         result
@@ -421,13 +409,15 @@ impl SwimMembership {
         self.process_pool_output(now);
     }
 
-    /// Handles a reachability report from one of this region's gateways.
+    /// Handles a publisher's reachability report.
     pub(crate) fn reach_report(&mut self, now: Duration, from: NodeId, report: ReachReport) -> Result<(), MalformedDatagram> {
         if report.by.author != from {
             return Err(MalformedDatagram::NotFromSender);
         }
         if self.local.is_active(from) {
             self.changed |= self.reports.take(now, report);
+        } else if self.contacts.get(&from).is_some_and(|contact| contact.region != *self.own_region()) {
+            self.changed |= self.remote_reports.take(now, report);
         }
         Ok(())
     }
@@ -453,7 +443,7 @@ impl SwimMembership {
             return false;
         }
         if record.liveness == Liveness::Left {
-            self.pools_saw_down(now, &record.identity);
+            self.pool_saw_down(now, &record.identity);
         }
         if record.is_active() && record.identity.region == *self.own_region() {
             // The local pool may not know this node. Or it knows it only from a connection, which does not show rejoins and refutations.
@@ -466,16 +456,15 @@ impl SwimMembership {
 
     /// Notifies suspects directly, so that a live one can refute without waiting for gossip (Lifeguard's buddy system).
     fn notify_suspects(&mut self) {
-        let suspects: Vec<_> =
-            self.pools().flat_map(|pool| pool.suspects().into_iter().map(|suspect| (pool.scope(), suspect)).collect::<Vec<_>>()).collect();
+        let suspects = self.local.suspects();
         // A suspicion in the directory has no timer, and its author may be gone. Only the suspect can clear it.
         let gossiped: Vec<_> = self
             .linked_records(Liveness::Suspect)
             .filter(|record| !self.is_outdated(record))
-            .map(|record| (PoolScope::Local, (record.identity.clone(), record.swim)))
+            .map(|record| (record.identity.clone(), record.swim))
             .collect();
-        for (scope, (identity, swim)) in suspects.into_iter().chain(gossiped) {
-            self.send([identity.node], &GossipMessage::Suspected { scope, identity, swim });
+        for (identity, swim) in suspects.into_iter().chain(gossiped) {
+            self.send([identity.node], &GossipMessage::Suspected { scope: PoolScope::Local, identity, swim });
         }
     }
 
@@ -500,13 +489,12 @@ impl SwimMembership {
 
     /// Handles a notification that this node is suspected in the pool `scope`.
     pub(crate) fn suspected(&mut self, now: Duration, from: NodeId, scope: PoolScope, identity: &PoolIdentity, swim: u16) {
-        let Self { local, wide, health, .. } = self;
-        let pool = match scope {
-            PoolScope::Local => Some(local),
-            PoolScope::Wide => wide.as_mut(),
-        };
-        if let Some(pool) = pool.filter(|_| !self.has_left) {
-            pool.suspected(now, from, identity, swim, health);
+        if self.has_left {
+            return;
+        }
+        match scope {
+            PoolScope::Local => self.local.suspected(now, from, identity, swim, &mut self.health),
+            PoolScope::Wide => self.suspected_in_wide_pool(now, from, identity, swim),
         }
         self.process_pool_output(now);
     }
@@ -547,24 +535,5 @@ impl SwimMembership {
         }
         records.retain(|node, _| !self.forgotten.contains(node));
         records
-    }
-
-    /// The reachability of each other region.
-    fn reachabilities(&self) -> BTreeMap<Region, RegionReachability> {
-        if !self.is_gateway {
-            return self.reports.regions();
-        }
-        let mut regions: BTreeMap<Region, RegionReachability> =
-            self.unlinked.iter().map(|(region, (_, reach))| (region.clone(), *reach)).collect();
-        if self.is_sparse {
-            let linked = self.linked_regions().into_iter().filter(|region| *region != self.own_region());
-            regions.extend(linked.map(|region| (region.clone(), RegionReachability::Reachable)));
-        }
-        for member in self.wide.iter().flat_map(SwimPool::members).filter(|member| member.id().region != *self.own_region()) {
-            let reach = RegionReachability::of(Self::pool_record(member).liveness);
-            let known = regions.entry(member.id().region.clone()).or_insert(reach);
-            *known = (*known).max(reach);
-        }
-        regions
     }
 }

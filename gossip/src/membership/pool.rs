@@ -23,6 +23,7 @@ use super::local_health::{DEFERRALS_MAX, IGNORED_FAILURES_MAX, LocalHealth};
 use super::timing::{PoolScope, PoolTiming, transmissions};
 use super::wire::MalformedDatagram;
 use crate::peers::Liveness;
+use crate::tuning::MeshTuning;
 
 /// How long a dead member is remembered. This is long enough that no gossip about it being alive is still circulating.
 pub(crate) const REMEMBER_DOWN: Duration = Duration::from_secs(24 * 3600);
@@ -94,7 +95,7 @@ pub(crate) struct SwimPool {
 
 impl SwimPool {
     pub(crate) fn new(scope: PoolScope, identity: PoolIdentity, datagram_bytes_max: usize, seed: u64) -> Self {
-        let timing = PoolTiming::of(scope, None);
+        let timing = PoolTiming::of(&MeshTuning::FULL, None);
         let config = foca_config(datagram_bytes_max);
         Self {
             scope,
@@ -123,10 +124,6 @@ impl SwimPool {
         self.swim
     }
 
-    pub(crate) fn scope(&self) -> PoolScope {
-        self.scope
-    }
-
     /// All members that the pool remembers, including dead ones and excluding this node, in no particular order.
     pub(crate) fn members(&self) -> impl Iterator<Item = &Member<PoolIdentity>> {
         // foca lists this node's earlier identities as dead members.
@@ -142,10 +139,9 @@ impl SwimPool {
     }
 
     /// Adapts to the measured RTTs and the pool's size (M5). Timers that are already set are not changed.
-    pub(crate) fn tune(&mut self, round_trip_p99: Option<Duration>, is_sparse: bool) {
-        let timing = PoolTiming::of(self.scope, round_trip_p99);
-        self.timing = if is_sparse { timing.sparse() } else { timing };
-        let wanted = NonZeroU8::new(transmissions(self.active_count() + 1, is_sparse)).unwrap_or(NonZeroU8::MIN);
+    pub(crate) fn tune(&mut self, round_trip_p99: Option<Duration>, tuning: &MeshTuning) {
+        self.timing = PoolTiming::of(tuning, round_trip_p99);
+        let wanted = NonZeroU8::new(transmissions(self.active_count() + 1)).unwrap_or(NonZeroU8::MIN);
         if self.config.max_transmissions != wanted {
             self.config.max_transmissions = wanted;
             // This fails only if the periods change, and they never do.
@@ -160,6 +156,12 @@ impl SwimPool {
     /// Postpones every timer, so that a stall of this process does not count against other members.
     pub(crate) fn shift(&mut self, by: Duration) {
         self.timers = std::mem::take(&mut self.timers).into_iter().map(|((due, number), timer)| ((due + by, number), timer)).collect();
+    }
+
+    /// For a pool that only responds.
+    pub(crate) fn discard_timers_and_events(&mut self) {
+        self.timers.clear();
+        self.events.clear();
     }
 
     pub(crate) fn poll_send(&mut self) -> Option<(NodeId, Bytes)> {

@@ -1,39 +1,49 @@
-//! The reachability of other regions, according to the wide pool.
+//! The reachability of other regions.
 //!
-//! A region's own summary is authoritative for its members, as long as a gateway there can publish one. If none of its gateways responds,
-//! the other regions' gateways mark the region as doubtful and then as silent, and its members appear suspect and then down. This verdict
-//! does not modify the members' records, so the region returns in its previous state.
+//! A region's own records are authoritative for its members, as long as it can publish them. A publisher that has no working link to a
+//! region marks it as doubtful and then as silent, and its members appear suspect and then down. A region that a third region still
+//! reaches stays doubtful. The verdict does not modify the members' records, so the region returns in its previous state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use isochrone_ident::{NodeId, Region};
 use serde::{Deserialize, Serialize};
 
+use super::SwimMembership;
 use super::wire::{MessageVersion, ReachReport};
 use crate::peers::Liveness;
 
 /// A report expires if it is not refreshed for this long.
 pub(crate) const REPORT_EXPIRES: Duration = Duration::from_secs(20);
 
-/// A region's reachability according to the wide pool. Greater is better.
+/// A region is doubtful after this long without a link to it. That is enough time to dial another of its members.
+const UNLINKED_DOUBTFUL: Duration = Duration::from_secs(2);
+/// A region is silent after this long without a link to it.
+const UNLINKED_SILENT: Duration = Duration::from_secs(4);
+
+/// For this long, a new publisher adopts the other publishers' verdicts on the regions to which it has no link. Its own clock for them has only
+/// just started, and a region appears reachable if any publisher says so.
+const INHERIT_FOR: Duration = Duration::from_secs(8);
+
+/// A region's reachability. Greater is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum RegionReachability {
-    /// All of its gateways are down.
+    /// No publisher has had a link to it for a while.
     Silent,
-    /// All of its gateways that are not down are suspect.
+    /// The last link to it broke recently, or only other regions have one.
     Doubtful,
-    /// At least one of its gateways responds.
+    /// There is a working link to it.
     Reachable,
 }
 
 impl RegionReachability {
-    /// The reachability that one gateway's liveness implies for its region.
-    pub(crate) fn of(liveness: Liveness) -> Self {
-        match liveness {
-            Liveness::Alive => Self::Reachable,
-            Liveness::Suspect => Self::Doubtful,
-            Liveness::Down | Liveness::Left => Self::Silent,
+    /// The reachability of a region that has been without a link for this long.
+    fn without_link(unlinked: Duration) -> Self {
+        match unlinked {
+            _ if unlinked >= UNLINKED_SILENT => Self::Silent,
+            _ if unlinked >= UNLINKED_DOUBTFUL => Self::Doubtful,
+            _ => Self::Reachable,
         }
     }
 
@@ -54,14 +64,14 @@ struct ReceivedReport {
     regions: BTreeMap<Region, RegionReachability>,
 }
 
-/// The newest report of each gateway of our region.
+/// The newest report of each publisher.
 #[derive(Debug, Default)]
-pub(crate) struct GatewayReports {
+pub(crate) struct PublisherReports {
     by_author: BTreeMap<NodeId, ReceivedReport>,
 }
 
-impl GatewayReports {
-    /// Stores a gateway's report, unless a newer one from it is stored. Returns whether the reported regions changed.
+impl PublisherReports {
+    /// Stores a publisher's report, unless a newer one from it is stored. Returns whether the reported regions changed.
     pub(crate) fn take(&mut self, now: Duration, report: ReachReport) -> bool {
         let edition = report.by.edition;
         if self.by_author.get(&report.by.author).is_some_and(|received| edition < received.edition) {
@@ -73,7 +83,7 @@ impl GatewayReports {
         before.as_ref().map(|received| &received.regions) != after
     }
 
-    /// The best reachability that any gateway reports for each region.
+    /// The best reachability that any publisher reports for each region.
     pub(crate) fn regions(&self) -> BTreeMap<Region, RegionReachability> {
         let mut best: BTreeMap<Region, RegionReachability> = BTreeMap::new();
         for (region, reach) in self.by_author.values().flat_map(|received| &received.regions) {
@@ -83,11 +93,90 @@ impl GatewayReports {
         best
     }
 
-    /// Drops reports that have expired or whose author is not a gateway. Returns whether there were any.
-    pub(crate) fn retain(&mut self, now: Duration, is_gateway: impl Fn(NodeId) -> bool) -> bool {
+    /// The publishers that report `region` as reachable.
+    fn witnesses(&self, region: &Region) -> impl Iterator<Item = NodeId> {
+        let reaching = self.by_author.iter().filter(|(_, received)| received.regions.get(region) == Some(&RegionReachability::Reachable));
+        reaching.map(|(author, _)| *author)
+    }
+
+    /// Drops reports that have expired or whose author is not a publisher. Returns whether there were any.
+    pub(crate) fn retain(&mut self, now: Duration, age_max: Duration, is_publisher: impl Fn(NodeId) -> bool) -> bool {
         let before = self.by_author.len();
-        self.by_author.retain(|author, received| is_gateway(*author) && now.saturating_sub(received.at) < REPORT_EXPIRES);
+        self.by_author.retain(|author, received| is_publisher(*author) && now.saturating_sub(received.at) < age_max);
         self.by_author.len() != before
+    }
+}
+
+impl SwimMembership {
+    pub(crate) fn set_silent_links(&mut self, links: BTreeSet<NodeId>) {
+        for node in links.iter().filter(|node| self.local.is_active(**node)) {
+            self.health.link_went_silent(*node);
+        }
+        self.silent_links = links;
+    }
+
+    /// The regions in which this node has a working link to some member.
+    pub(crate) fn linked_regions(&self) -> BTreeSet<&Region> {
+        self.links.difference(&self.silent_links).filter_map(|node| self.contacts.get(node)).map(|contact| &contact.region).collect()
+    }
+
+    /// If this node is a publisher, judges the regions without a link by the time since they had one.
+    pub(super) fn watch_unlinked(&mut self, now: Duration) {
+        if !self.is_publisher {
+            return self.unlinked.clear();
+        }
+        let linked = self.linked_regions();
+        let inherited = if now < self.elected_at + INHERIT_FOR { self.reports.regions() } else { BTreeMap::new() };
+        let mut unlinked = BTreeMap::new();
+        for (region, _) in self.directory.digests() {
+            if region == self.own_region() || linked.contains(region) {
+                continue;
+            }
+            let (since, before) = self.unlinked.get(region).copied().unwrap_or((now, RegionReachability::Reachable));
+            let own = RegionReachability::without_link(now.saturating_sub(since)).min(before);
+            let reach = inherited.get(region).map_or(own, |inherited| own.min(*inherited));
+            unlinked.insert(region.clone(), (since, reach));
+        }
+        self.changed |= unlinked != self.unlinked;
+        self.unlinked = unlinked;
+    }
+
+    /// Whether one of the reports says that the region is reachable, and this node has a working link to its author.
+    fn has_witness(&self, reports: &PublisherReports, region: &Region) -> bool {
+        reports.witnesses(region).any(|node| self.links.contains(&node) && !self.silent_links.contains(&node))
+    }
+
+    pub(super) fn linked_verdicts(&self) -> impl Iterator<Item = (Region, RegionReachability)> {
+        let linked = self.linked_regions().into_iter().filter(|region| *region != self.own_region());
+        linked.map(|region| (region.clone(), RegionReachability::Reachable))
+    }
+
+    /// What a publisher reports to its region.
+    pub(super) fn own_verdicts(&self) -> BTreeMap<Region, RegionReachability> {
+        let mut regions = BTreeMap::new();
+        for (region, &(_, reach)) in &self.unlinked {
+            let is_disputed = reach == RegionReachability::Silent && self.has_witness(&self.remote_reports, region);
+            regions.insert(region.clone(), if is_disputed { RegionReachability::Doubtful } else { reach });
+        }
+        regions.extend(self.linked_verdicts());
+        regions
+    }
+
+    /// The reachability of each other region. It is enough that one publisher of this region reaches it, which relays its records.
+    pub(super) fn reachabilities(&self) -> BTreeMap<Region, RegionReachability> {
+        if self.is_publisher {
+            let mut regions = self.own_verdicts();
+            for (_, reach) in regions.iter_mut().filter(|(region, _)| self.has_witness(&self.reports, region)) {
+                *reach = RegionReachability::Reachable;
+            }
+            return regions;
+        }
+        let mut regions = self.reports.regions();
+        // Other daemons send no heartbeats, so their links may be dead without notice.
+        if self.is_gateway() {
+            regions.extend(self.linked_verdicts());
+        }
+        regions
     }
 }
 
@@ -104,15 +193,15 @@ mod tests {
     }
 
     #[test]
-    fn the_best_report_of_any_gateway_counts_and_stale_reports_do_not() {
+    fn the_best_report_of_any_publisher_counts_and_stale_reports_do_not() {
         let region = Region::new("eu-west").expect("a name");
-        let mut reports = GatewayReports::default();
+        let mut reports = PublisherReports::default();
         assert!(reports.take(Duration::ZERO, report(1, 2, RegionReachability::Silent)));
         assert!(!reports.take(Duration::ZERO, report(1, 1, RegionReachability::Reachable)), "older than its previous report");
         assert_eq!(reports.regions()[&region], RegionReachability::Silent);
         assert!(reports.take(Duration::ZERO, report(2, 1, RegionReachability::Doubtful)));
         assert_eq!(reports.regions()[&region], RegionReachability::Doubtful);
-        assert!(reports.retain(REPORT_EXPIRES, |_| true));
+        assert!(reports.retain(REPORT_EXPIRES, REPORT_EXPIRES, |_| true));
         assert!(reports.regions().is_empty());
     }
 

@@ -45,7 +45,7 @@ fn run(pool: &mut SwimPool, until: Duration, health: &mut LocalHealth) {
 fn m5_a_degraded_node_ignores_a_limited_number_of_failed_probes() {
     let mut health = degraded();
     let mut pool = unresponsive_pool(1, &mut health);
-    let probe = PoolTiming::of(PoolScope::Local, None).probe_period * health.timeout_multiplier();
+    let probe = PoolTiming::of(&MeshTuning::FULL, None).probe_period * health.timeout_multiplier();
     run(&mut pool, probe * (u32::from(IGNORED_FAILURES_MAX) + 1), &mut health);
     assert_eq!(count(&pool, State::Suspect), 0);
     run(&mut pool, probe * (u32::from(IGNORED_FAILURES_MAX) + 3), &mut health);
@@ -53,13 +53,13 @@ fn m5_a_degraded_node_ignores_a_limited_number_of_failed_probes() {
 
     let mut health = LocalHealth::default();
     let mut pool = unresponsive_pool(1, &mut health);
-    run(&mut pool, PoolTiming::of(PoolScope::Local, None).probe_period * 2, &mut health);
+    run(&mut pool, PoolTiming::of(&MeshTuning::FULL, None).probe_period * 2, &mut health);
     assert_eq!(count(&pool, State::Suspect), 1, "on a healthy node the first failure counts");
 }
 
 #[test]
 fn m5_a_degraded_node_defers_declaring_a_suspect_down_a_limited_number_of_times() {
-    let timing = PoolTiming::of(PoolScope::Local, None);
+    let timing = PoolTiming::of(&MeshTuning::FULL, None);
     let mut health = LocalHealth::default();
     let mut pool = unresponsive_pool(1, &mut health);
     run(&mut pool, timing.probe_period * 2, &mut health);
@@ -81,8 +81,8 @@ fn m5_timers_are_postponed_by_the_length_of_a_stall() {
     assert_eq!(pool.next_timeout(), Some(due + ms(5000)));
 }
 
-fn membership(node: u128, gateways: usize) -> SwimMembership {
-    let options = MembershipOptions { me: identity(node), seed: 1, datagram_bytes_max: 1100, gateways, members_max: 100 };
+fn membership(node: u128, publishers: usize) -> SwimMembership {
+    let options = MembershipOptions { me: identity(node), seed: 1, datagram_bytes_max: 1100, publishers, members_max: 100 };
     SwimMembership::new(options, Duration::ZERO)
 }
 
@@ -108,14 +108,48 @@ fn m5_a_stall_does_not_make_a_probe_due() {
 }
 
 #[test]
-fn m5_a_gateway_rejoins_the_wide_pool_with_a_newer_identity() {
+fn m5_an_earlier_release_finds_this_node_alive_in_its_wide_pool_and_gets_no_probes() {
     let mut member = membership(9, 1);
-    let wide = |member: &SwimMembership| member.wide.as_ref().map(|pool| pool.identity().rejoins);
-    assert_eq!(wide(&member), Some(0), "alone in its region");
-    member.connected(ms(10), identity(1));
-    assert_eq!(wide(&member), None, "1 is lower");
-    member.forget(ms(20), NodeId(1));
-    assert_eq!(wide(&member), Some(1));
+    let mut health = LocalHealth::default();
+    let far = PoolIdentity { region: Region::new("us-east").expect("a name"), ..identity(50) };
+    let mut old = SwimPool::new(PoolScope::Wide, far.clone(), 1000, 1);
+    // Runs both for 20 s. Returns how many datagrams the member has sent in the wide pool, and how the old daemon sees it.
+    let mut run_from = |start_ms: u64, is_connected: bool| {
+        let mut sent = 0;
+        for now in (start_ms..start_ms + 20_000).step_by(50).map(ms) {
+            if !old.is_active(NodeId(9)) {
+                old.announce(now, identity(9), &mut health);
+            }
+            old.timeout(now, &mut health);
+            while let Some((_, data)) = old.poll_send() {
+                if is_connected {
+                    member.pool_datagram(now, far.node, PoolScope::Wide, &data).expect("valid");
+                }
+            }
+            member.timeout(now);
+            while let Some((_, bytes)) = member.poll_send() {
+                if let Ok(ParsedDatagram::Pool(PoolScope::Wide, data)) = ParsedDatagram::decode(&bytes) {
+                    old.datagram(now, NodeId(9), &far.region, data, &mut health).expect("valid");
+                    sent += 1;
+                }
+            }
+        }
+        (sent, old.members().map(|member| (member.state(), member.id().rejoins)).collect::<Vec<_>>())
+    };
+    assert_eq!(run_from(0, true).1, [(State::Alive, 0)]);
+    assert_eq!(run_from(20_000, false), (0, vec![(State::Down, 0)]));
+    assert_eq!(run_from(40_000, true).1, [(State::Alive, 1)]);
+}
+
+#[test]
+fn m5_a_node_that_is_alone_in_its_region_recovers_from_a_stall() {
+    let mut member = membership(9, 1);
+    member.timeout(ms(10_000));
+    assert!(member.local_health_score() > 0);
+    for _ in 0..8 {
+        member.timeout(member.next_timeout());
+    }
+    assert_eq!(member.local_health_score(), 0);
 }
 
 #[test]
@@ -132,7 +166,7 @@ fn m5_a_node_that_is_declared_down_rejoins_with_a_newer_identity() {
 /// A sparse node 9 with members in its own region, and with member 50 in us-east, to which it has no link.
 fn sparse_member(neighbors: &[u128]) -> SwimMembership {
     let mut member = membership(9, 2);
-    member.set_sparse(Duration::ZERO, true);
+    member.set_tuning(Duration::ZERO, &MeshTuning::SPARSE);
     neighbors.iter().for_each(|node| member.connected(Duration::ZERO, identity(*node)));
     let remote = PoolIdentity { region: Region::new("us-east").expect("a name"), ..identity(50) };
     member.summary(Duration::ZERO, NodeId(neighbors[0]), vec![MemberRecord { identity: remote, swim: 0, liveness: Liveness::Alive }], &[]);
@@ -140,16 +174,16 @@ fn sparse_member(neighbors: &[u128]) -> SwimMembership {
 }
 
 #[test]
-fn m16_a_partitioned_region_stays_down_while_another_member_takes_over_as_gateway() {
-    let (mut member, mut gateway) = (sparse_member(&[1, 2]), membership(2, 2));
+fn m16_a_partitioned_region_stays_down_while_another_member_takes_over_as_publisher() {
+    let (mut member, mut publisher) = (sparse_member(&[1, 2]), membership(2, 2));
     let remote = |member: &SwimMembership| liveness(member, 50);
     let regions = vec![(Region::new("us-east").expect("a name"), RegionReachability::Silent)];
-    member.reach_report(ms(60_000), NodeId(2), ReachReport { by: gateway.next_stamp(), regions }).expect("from its author");
-    assert_eq!((member.is_gateway(), remote(&member)), (false, Some(Liveness::Down)));
+    member.reach_report(ms(60_000), NodeId(2), ReachReport { by: publisher.next_stamp(), regions }).expect("from its author");
+    assert_eq!((member.is_publisher(), remote(&member)), (false, Some(Liveness::Down)));
     member.forget(ms(60_000), NodeId(1));
     for now in [60_000, 61_000, 63_000, 70_000] {
         member.maintenance(ms(now));
-        assert_eq!((member.is_gateway(), remote(&member)), (true, Some(Liveness::Down)), "at {now} ms");
+        assert_eq!((member.is_publisher(), remote(&member)), (true, Some(Liveness::Down)), "at {now} ms");
     }
     member.connected(ms(71_000), PoolIdentity { region: Region::new("us-east").expect("a name"), ..identity(50) });
     member.maintenance(ms(71_000));
@@ -158,12 +192,12 @@ fn m16_a_partitioned_region_stays_down_while_another_member_takes_over_as_gatewa
 
 #[test]
 fn m16_a_partition_is_reported_four_times_and_to_a_new_member_at_once() {
-    let mut gateway = sparse_member(&[20]);
+    let mut publisher = sparse_member(&[20]);
     let mut reports_at = |now, joining: Option<u128>| {
-        joining.into_iter().for_each(|node| gateway.connected(ms(now), identity(node)));
-        gateway.maintenance(ms(now));
+        joining.into_iter().for_each(|node| publisher.connected(ms(now), identity(node)));
+        publisher.maintenance(ms(now));
         let is_report = |bytes: &[u8]| matches!(ParsedDatagram::decode(bytes), Ok(ParsedDatagram::Message(GossipMessage::Reach(_))));
-        std::iter::from_fn(|| gateway.poll_send()).filter(|(_, bytes)| is_report(bytes)).map(|(to, _)| to.0).collect::<Vec<_>>()
+        std::iter::from_fn(|| publisher.poll_send()).filter(|(_, bytes)| is_report(bytes)).map(|(to, _)| to.0).collect::<Vec<_>>()
     };
     reports_at(10_000, None);
     assert_eq!([15_000, 15_500, 16_000, 16_500].map(|now| reports_at(now, None)), [[20]; 4]);
@@ -201,7 +235,7 @@ fn m5_a_member_that_missed_an_earlier_refutation_gets_it_directly() {
     // Member 1 has restarted since, and knows the suspect with its first number.
     let (mut prober, mut health) = (SwimPool::new(PoolScope::Local, identity(1), 1000, 1), LocalHealth::default());
     prober.saw_alive(Duration::ZERO, identity(100), &mut health);
-    run(&mut prober, PoolTiming::of(PoolScope::Local, None).probe_period * 2, &mut health);
+    run(&mut prober, PoolTiming::of(&MeshTuning::FULL, None).probe_period * 2, &mut health);
     assert_eq!(prober.suspects(), [(identity(100), 0)]);
     suspect.suspected(ms(2000), NodeId(1), &identity(100), 0, &mut health);
     for (_, data) in std::iter::from_fn(|| suspect.poll_send()).filter(|(to, _)| *to == NodeId(1)) {
@@ -212,7 +246,7 @@ fn m5_a_member_that_missed_an_earlier_refutation_gets_it_directly() {
 
 #[test]
 fn m5_a_member_that_has_refuted_a_suspicion_is_not_told_that_it_is_down() {
-    let (timing, mut health) = (PoolTiming::of(PoolScope::Local, None), LocalHealth::default());
+    let (timing, mut health) = (PoolTiming::of(&MeshTuning::FULL, None), LocalHealth::default());
     let mut pool = unresponsive_pool(1, &mut health);
     run(&mut pool, timing.probe_period * 2, &mut health);
     assert_eq!(pool.suspects(), [(identity(1), 0)]);

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   probe_rtt     = 3 x p99 of the pool's round trips, within bounds     until the indirect probes start
-//!   probe_period  = 3 x probe_rtt, at least 500 ms (600 if sparse)       until the probe has failed
+//!   probe_period  = 3 x probe_rtt, at least the tuning's minimum         until the probe has failed
 //!   suspicion     = probe_period x (2 + log2 members)                    until a suspect is declared down
 //! ```
 //!
@@ -12,28 +12,21 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::tuning::MeshTuning;
+
 /// The kind of a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum PoolScope {
     /// All members of one region.
     Local,
-    /// The gateways of all regions.
+    /// The pool between regions that earlier releases have (see `wide_pool`).
     Wide,
 }
 
-impl PoolScope {
-    /// The default, minimum and maximum timeout of a direct probe.
-    const fn bounds(self) -> (Duration, Duration, Duration) {
-        match self {
-            Self::Local => (Duration::from_millis(300), Duration::from_millis(150), Duration::from_millis(1000)),
-            Self::Wide => (Duration::from_millis(700), Duration::from_millis(250), Duration::from_millis(2000)),
-        }
-    }
-}
-
-const PERIOD_MIN: Duration = Duration::from_millis(500);
-/// Probes are most of an idle daemon's traffic in a sparse mesh.
-const SPARSE_PERIOD_MIN: Duration = Duration::from_millis(600);
+/// The timeout of a direct probe before the first measurement, and its bounds.
+const PROBE_ASSUMED: Duration = Duration::from_millis(300);
+const PROBE_MIN: Duration = Duration::from_millis(150);
+const PROBE_MAX: Duration = Duration::from_millis(1000);
 const GOSSIP_MIN: Duration = Duration::from_millis(100);
 const GOSSIP_MAX: Duration = Duration::from_millis(500);
 
@@ -50,16 +43,10 @@ pub(crate) struct PoolTiming {
 
 impl PoolTiming {
     /// Derives the timeouts from the p99 RTT of the pool's members, which is `None` before the first measurement.
-    pub(crate) fn of(scope: PoolScope, round_trip_p99: Option<Duration>) -> Self {
-        let (assumed, min, max) = scope.bounds();
-        let probe_rtt = round_trip_p99.map_or(assumed, |p99| p99.saturating_mul(3).clamp(min, max));
-        let probe_period = (probe_rtt * 3).max(PERIOD_MIN);
+    pub(crate) fn of(tuning: &MeshTuning, round_trip_p99: Option<Duration>) -> Self {
+        let probe_rtt = round_trip_p99.map_or(PROBE_ASSUMED, |p99| p99.saturating_mul(3).clamp(PROBE_MIN, PROBE_MAX));
+        let probe_period = (probe_rtt * 3).max(tuning.probe_period_min);
         Self { probe_rtt, probe_period, gossip: (probe_period / 4).clamp(GOSSIP_MIN, GOSSIP_MAX) }
-    }
-
-    /// The same timeouts for a sparse mesh.
-    pub(crate) fn sparse(self) -> Self {
-        Self { probe_period: self.probe_period.max(SPARSE_PERIOD_MIN), ..self }
     }
 
     /// How long a suspect has to refute. `members` is the size of the pool, including this node.
@@ -77,11 +64,11 @@ pub(crate) fn p99(mut round_trips: Vec<Duration>) -> Option<Duration> {
 
 /// How many times an update is piggybacked before it is dropped. It grows with the logarithm of the pool size (SWIM, section 4.1).
 ///
-/// A sparse mesh saves traffic with fewer repetitions. A member then misses an update with a probability of about e^-9 in a pool of 50,
-/// which is harmless: suspects refute directly, and gateways send verdicts to every member.
-pub(crate) fn transmissions(members: usize, is_sparse: bool) -> u8 {
+/// A member misses an update with a probability of about e^-9 in a pool of 50. That is harmless: suspects refute directly, and
+/// publishers send verdicts to every member.
+pub(crate) fn transmissions(members: usize) -> u8 {
     let log2 = members.max(1).ilog2().min(30);
-    u8::try_from(if is_sparse { 4 + log2 } else { 6 + 3 * log2 }).unwrap_or(u8::MAX)
+    u8::try_from(4 + log2).unwrap_or(u8::MAX)
 }
 
 #[cfg(test)]
@@ -94,16 +81,16 @@ mod tests {
 
     #[test]
     fn timeouts_follow_the_measured_round_trips_within_bounds() {
-        assert_eq!(PoolTiming::of(PoolScope::Wide, Some(ms(232))).probe_rtt, ms(696));
-        assert_eq!(PoolTiming::of(PoolScope::Local, Some(ms(1))).probe_rtt, ms(150));
-        assert_eq!(PoolTiming::of(PoolScope::Local, Some(ms(1))).probe_period, ms(500));
-        assert_eq!(PoolTiming::of(PoolScope::Wide, Some(Duration::MAX)).probe_rtt, ms(2000));
-        assert!(PoolTiming::of(PoolScope::Wide, None).probe_rtt > PoolTiming::of(PoolScope::Local, None).probe_rtt);
+        assert_eq!(PoolTiming::of(&MeshTuning::FULL, Some(ms(232))).probe_rtt, ms(696));
+        assert_eq!(PoolTiming::of(&MeshTuning::FULL, Some(ms(1))).probe_rtt, ms(150));
+        assert_eq!(PoolTiming::of(&MeshTuning::FULL, Some(ms(1))).probe_period, ms(500));
+        assert_eq!(PoolTiming::of(&MeshTuning::FULL, Some(Duration::MAX)).probe_rtt, ms(1000));
+        assert_eq!(PoolTiming::of(&MeshTuning::FULL, None).probe_rtt, ms(300));
     }
 
     #[test]
     fn suspicion_grows_with_the_logarithm_of_the_pool() {
-        let timing = PoolTiming::of(PoolScope::Local, Some(ms(1)));
+        let timing = PoolTiming::of(&MeshTuning::FULL, Some(ms(1)));
         assert_eq!(timing.suspicion(2), ms(1500));
         assert_eq!(timing.suspicion(32), ms(3500));
         assert_eq!(timing.suspicion(1024), ms(6000));

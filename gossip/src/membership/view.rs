@@ -68,16 +68,20 @@ impl SwimMembership {
         members
     }
 
-    /// Marks this region's gateways according to the local pool, and the lowest active ids of each other region.
+    /// Marks the gateways. Unless all are, they are this region's publishers according to the local pool, and the lowest active ids of
+    /// each other region.
     fn mark_gateways(&self, view: &mut [MemberView<'_>]) {
-        let (own, mut taken) = (self.gateways(), BTreeMap::<&Region, usize>::new());
+        let own = self.publishers();
+        let mut taken = BTreeMap::<&Region, usize>::new();
         for member in view {
-            if member.identity.region == *self.own_region() {
+            if self.tuning.all_are_gateways {
+                member.is_gateway = true;
+            } else if member.identity.region == *self.own_region() {
                 member.is_gateway = own.contains(&member.identity.node);
             } else if matches!(member.liveness, Liveness::Alive | Liveness::Suspect) {
                 let taken = taken.entry(&member.identity.region).or_default();
                 *taken += 1;
-                member.is_gateway = *taken <= self.options.gateways;
+                member.is_gateway = *taken <= self.options.publishers;
             }
         }
     }

@@ -50,7 +50,7 @@ pub(crate) struct MessageStamp {
     pub(crate) edition: MessageVersion,
 }
 
-/// A gateway's report to its region's members of which regions it can reach.
+/// A publisher's report of which regions it can reach.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReachReport {
     pub(crate) by: MessageStamp,
@@ -72,7 +72,7 @@ pub(crate) struct RoundTripRow {
 pub(crate) enum GossipMessage {
     /// One page of member records. Each record carries its own version, so pages may arrive in any order.
     Summary(Vec<MemberRecord>),
-    /// What a gateway can reach.
+    /// What a publisher can reach.
     Reach(ReachReport),
     /// A row of the round-trip matrix.
     Row(RoundTripRow),
@@ -84,9 +84,9 @@ pub(crate) enum GossipMessage {
     Leave(MemberRecord),
     /// The receiver is suspected in a pool, at this identity and SWIM incarnation number.
     Suspected { scope: PoolScope, identity: PoolIdentity, swim: u16 },
-    /// The sender's mesh is sparse. This and the later messages are sent only in such a mesh (M16).
+    /// The sender's mesh is sparse (M16). Releases before 0.4.0 discard this and the later messages.
     Sparse,
-    /// A gateway's digest of the active members: of its region if the receiver is in another one, and otherwise of all other regions.
+    /// A publisher's digest of the active members: of its region if the receiver is in another one, and otherwise of all other regions.
     Digest(u32),
     /// The response to a digest that differs: a hash of each region's name, with the sender's digest of that region.
     Repair(Vec<(u32, u32)>),

@@ -120,8 +120,8 @@ impl PeerTable {
     }
 
     /// Whether a daemon in `region` keeps a connection to `peer` while it has nothing to send (M16).
-    pub(crate) fn is_neighbor(&self, peer: &Peer, region: &Region, is_sparse: bool) -> bool {
-        !is_sparse || peer.identity.region == *region || self.gateway && peer.gateway
+    pub(crate) fn is_neighbor(&self, peer: &Peer, region: &Region) -> bool {
+        peer.identity.region == *region || self.gateway && peer.gateway
     }
 
     /// Sorts nodes in the order in which to try them (M6, M8): this node, then peers with a healthy link by RTT, then live peers with an

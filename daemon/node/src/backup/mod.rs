@@ -134,15 +134,13 @@ pub(crate) fn history(context: &BackupService) -> Result<ClusterHistory, BackupE
     for_reading(context).history()
 }
 
-/// In a sparse mesh, only one in this many rounds exchanges the history.
-const SPARSE_HISTORY_ROUNDS: usize = 5;
-
 /// Exchanges the history with one reachable peer. Peers take turns by `round`.
 pub(crate) async fn gossip_history(context: &BackupService, round: usize) -> Result<(), BackupError> {
     let cx = for_reading(context);
     let mut peers = cx.reachable();
-    // In a sparse mesh, less often and over the connections that stay open anyway (M16).
-    let (mesh, every) = (&context.local.mesh, if context.local.mesh.is_sparse() { SPARSE_HISTORY_ROUNDS } else { 1 });
+    // Only over the connections that stay open anyway (M16).
+    let mesh = &context.local.mesh;
+    let every = mesh.tuning().slowdown as usize;
     peers.retain(|node| *node != cx.me.node && round.is_multiple_of(every) && mesh.is_neighbor(*node));
     let peer = (round / every).checked_rem(peers.len()).map(|at| peers[at]);
     cx.exchange_history(peer.as_slice()).await.map(drop)

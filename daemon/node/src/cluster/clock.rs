@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use isochrone_command::Refusal;
-use isochrone_gossip::LinkState;
 use isochrone_ident::{Hlc, NodeId, WallMicros};
 use isochrone_replica::{ClockJudge, ClockSample, ClockStanding};
 use tokio::time::Instant;
@@ -21,7 +20,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a member must have been reachable before it can confirm a jump. Until then, its offset may predate the jump.
 const REACHABLE_TIME_MIN: Duration = Duration::from_secs(3);
 
-/// In a sparse mesh, how long after its start a daemon compares its clock with the gateways of all regions.
+/// How long after its start a daemon compares its clock with the gateways of all regions.
 const STARTUP_COMPARISON: Duration = Duration::from_secs(5);
 
 /// A wall clock that advances with monotonic time. The node that owns it adjusts it to the system clock.
@@ -71,14 +70,13 @@ pub(crate) async fn run_clock_sync(local: Arc<LocalNode>) {
     loop {
         let jump = clock.jump_micros();
         let is_in_doubt = !was_following || judge.standing() != ClockStanding::Right || began.elapsed() < STARTUP_COMPARISON;
-        let (heard, others) = if local.mesh.is_sparse() { gateway_clocks(&local, is_in_doubt) } else { member_clocks(&local) };
+        let (heard, others) = gateway_clocks(&local, is_in_doubt);
         heard_since = heard.iter().map(|(node, _)| (*node, heard_since.get(node).copied().unwrap_or_else(Instant::now))).collect();
         let is_witness = |node| was_following || heard_since.get(node).is_some_and(|since| since.elapsed() >= REACHABLE_TIME_MIN);
         // A daemon that accepts no writes yet loses nothing by believing a heartbeat.
         let is_trusted = judge.standing() == ClockStanding::Right;
-        let confirmed = |&(node, heard_ms): &(NodeId, Option<i64>)| {
-            probes.confirm(&local, node, heard_ms?).or(if is_trusted { None } else { heard_ms })
-        };
+        let confirmed =
+            |&(node, heard_ms): &(NodeId, i64)| probes.confirm(&local, node, heard_ms).or(if is_trusted { None } else { Some(heard_ms) });
         let offsets_ms: Vec<i64> = heard.iter().filter(|(node, _)| is_witness(node)).filter_map(confirmed).collect();
         let members = if local.is_member() { others + 1 } else { 0 };
         let follows =
@@ -99,26 +97,21 @@ pub(crate) async fn run_clock_sync(local: Arc<LocalNode>) {
     }
 }
 
-/// The reachable members with their clocks' offsets in milliseconds, and the number of other members whose clocks count.
-type PeerClocks = (Vec<(NodeId, Option<i64>)>, usize);
-
-fn member_clocks(local: &LocalNode) -> PeerClocks {
-    let (peers, others) = (local.mesh.peers(), local.others());
-    let heard = others.iter().filter_map(|&node| peers.get(node));
-    let heard = heard.filter(|peer| !matches!(peer.link.state, LinkState::Disconnected | LinkState::Silent));
-    (heard.map(|peer| (peer.identity.node, peer.clock_offset_ms)).collect(), others.len())
-}
-
-/// In a sparse mesh, the gateways stand for the members (M16). Those of the same region may share a wrong time source, so a daemon in doubt
-/// connects to all of them. The count is of the gateways that the members should have, so that a partitioned region is no majority.
-fn gateway_clocks(local: &LocalNode, is_in_doubt: bool) -> PeerClocks {
-    let (peers, view) = (local.mesh.peers(), local.view.load());
+/// The reachable gateways with their clocks' offsets in milliseconds, and the number of other gateways.
+///
+/// The gateways stand for the members (M16). Those of the same region may share a wrong time source, so a daemon in doubt connects to all
+/// of them. The count is of the gateways that the members should have, so that a partitioned region is no majority.
+fn gateway_clocks(local: &LocalNode, is_in_doubt: bool) -> (Vec<(NodeId, i64)>, usize) {
+    let peers = local.mesh.peers();
+    let view = local.view.load();
     if is_in_doubt {
         peers.peers.values().filter(|peer| peer.gateway).for_each(|gateway| local.mesh.connect(gateway.identity.node));
     }
-    let heard = local.mesh.gateway_clock_offsets_ms().into_iter().filter(|(node, _)| view.members.contains_key(node));
-    let others = view.gateway_count(local.mesh.gateways_per_region()).saturating_sub(peers.gateway.into());
-    (heard.map(|(node, offset_ms)| (node, Some(offset_ms))).collect(), others.max(usize::from(view.members.len() > 1)))
+    let mut heard = local.mesh.gateway_clock_offsets_ms();
+    heard.retain(|(node, _)| view.members.contains_key(node));
+    let per_region = if local.mesh.tuning().all_are_gateways { usize::MAX } else { local.mesh.gateways_per_region() };
+    let others = view.gateway_count(per_region).saturating_sub(peers.gateway.into());
+    (heard, others.max(usize::from(view.members.len() > 1)))
 }
 
 impl LocalNode {

@@ -31,9 +31,6 @@ use crate::cluster::view::{ClusterView, parse_file};
 use crate::options::Environment;
 use crate::options::{Mutation, NodeOptions};
 
-/// The shortest interval between the heartbeats of an idle stream in a sparse mesh, whose watermarks advance no faster (E14).
-const SPARSE_HEARTBEAT: Duration = Duration::from_secs(1);
-
 /// A cluster file that was submitted to this node, parsed.
 #[derive(Clone)]
 pub(crate) struct PreparedFile {
@@ -118,7 +115,7 @@ impl LocalNode {
 
     /// The interval between the heartbeats of an idle replication or invalidation stream.
     pub(crate) fn stream_heartbeat(&self) -> Duration {
-        if self.mesh.is_sparse() { self.options.heartbeat.max(SPARSE_HEARTBEAT) } else { self.options.heartbeat }
+        self.options.heartbeat.max(self.mesh.tuning().stream_heartbeat_min)
     }
 
     /// A receiver that changes when the node is told to stop.

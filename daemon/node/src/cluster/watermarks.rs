@@ -77,9 +77,9 @@ impl MemberWatermarks {
         self.heard.send_replace(());
     }
 
-    /// In a sparse mesh, asks a member to open its replication stream. Its watermark would otherwise take seconds to arrive (E14).
+    /// Asks a member to open its replication stream, if it may be closed. Its watermark would otherwise take seconds to arrive (E14).
     pub(crate) fn request_heartbeats(&self, member: NodeId) {
-        if !self.local.mesh.is_sparse() || !self.local.view.load().members.contains_key(&member) {
+        if self.local.mesh.tuning().keeps_idle_streams || !self.local.view.load().members.contains_key(&member) {
             return;
         }
         let mut requested = lock(&self.requested);

@@ -1,4 +1,4 @@
-//! Watermarks in a sparse mesh (E14), where most members have no replication stream to each other.
+//! The watermarks of members whose replication streams are closed (E14).
 //!
 //! ```text
 //!   member ──own──> its region's first gateway <──region's minimum──> the other regions' first gateways
@@ -62,14 +62,14 @@ fn minimum(view: u64, reports: impl Iterator<Item = Option<WatermarkReport>>) ->
 }
 
 impl WatermarkExchange {
-    /// Reports this daemon's watermarks while the mesh is sparse. Runs forever.
+    /// Reports this daemon's watermarks unless all streams stay open. Runs forever.
     pub(crate) async fn run(self: Arc<Self>) {
         let (mut tick, mut frontier) = (interval(REPORT_EVERY), (0, Frontier::new(CHECKPOINTS)));
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tick.tick().await;
             let view = self.local.view.load_full();
-            if !self.local.mesh.is_sparse() {
+            if self.local.mesh.tuning().keeps_idle_streams {
                 *lock(&self.reports) = CollectedReports::default();
                 continue;
             }

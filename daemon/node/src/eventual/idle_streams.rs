@@ -1,4 +1,4 @@
-//! The replication streams that are closed in a sparse mesh (M16). One task reads the log for all of them, and opens a stream when its
+//! The replication streams that are closed while they are idle (M16). One task reads the log for all of them, and opens a stream when its
 //! peer needs a write or has requested heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,23 +63,23 @@ pub(crate) async fn dispatch(context: Arc<OperationLog>) {
     let (mut head, mut view) = (context.head.subscribe(), context.local.view_changed.subscribe());
     loop {
         let until = *head.borrow_and_update();
-        let is_sparse = context.local.mesh.is_sparse();
-        let is_done = match is_sparse.then(|| pass(&context, until)) {
-            Some(Ok(is_done)) => is_done,
+        if context.local.mesh.tuning().keeps_idle_streams {
+            lock(&context.idle.waiting).clear();
+        }
+        let has_closed = !lock(&context.idle.waiting).is_empty();
+        let is_done = pass(&context, until).unwrap_or_else(|_| {
             // The streams report a read error themselves.
-            None | Some(Err(_)) => {
-                lock(&context.idle.waiting).clear();
-                true
-            }
-        };
+            lock(&context.idle.waiting).clear();
+            true
+        });
         sleep(PASS_PAUSE).await;
         if is_done {
             tokio::select! {
                 biased;
-                _ = head.changed(), if is_sparse => {}
+                _ = head.changed(), if has_closed => {}
                 _ = view.changed() => {}
                 () = context.idle.has_new.notified() => {}
-                () = sleep(PASS_EVERY), if is_sparse => {}
+                () = sleep(PASS_EVERY), if has_closed => {}
             }
         }
     }

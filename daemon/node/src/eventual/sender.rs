@@ -42,7 +42,7 @@ enum StreamCloseReason {
     Gone,
     /// The stream must restart, to send operations that it skipped.
     NewPass,
-    /// The mesh is sparse, and the peer has needed nothing for a while.
+    /// The peer has needed nothing for a while.
     Idle,
     /// The stream failed, or the peer rejected a batch.
     Broken(String),
@@ -73,7 +73,7 @@ pub(crate) async fn replicate(context: Arc<OperationLog>, peer: NodeId) {
     let mut rng = StdRng::seed_from_u64(context.local.environment.seed ^ (peer.0 as u64) ^ 0xfeed);
     let mut backoff = context.local.options.resend_pauses();
     loop {
-        if context.local.mesh.is_sparse() {
+        if !context.local.mesh.tuning().keeps_idle_streams {
             context.idle.until_needed(peer).await;
         }
         let started = Instant::now();
@@ -160,7 +160,7 @@ impl ReplicationStream<'_> {
                 _ = beat.tick() => {
                     if let Some(ended) = self.check_view() { return ended }
                     if self.is_idle() { return StreamCloseReason::Idle }
-                    if self.context.local.mesh.is_sparse() { beat.reset_after(self.context.local.stream_heartbeat()) }
+                    beat.reset_after(self.context.local.stream_heartbeat());
                     if let Err(reason) = self.heartbeat().await { return StreamCloseReason::Broken(reason.to_string()) }
                 }
                 () = tokio::time::sleep_until(heartbeat_at), if self.sent > self.last_heartbeat.0 => {
@@ -174,7 +174,7 @@ impl ReplicationStream<'_> {
 
     /// Whether the stream can be closed until the peer needs it again (M16).
     fn is_idle(&self) -> bool {
-        self.context.local.mesh.is_sparse()
+        !self.context.local.mesh.tuning().keeps_idle_streams
             && self.outstanding.is_empty()
             && self.sent_at.elapsed() >= IDLE_CLOSE
             && !self.context.idle.is_requested(self.peer)

@@ -45,9 +45,9 @@ impl Observations for MeshObservations {
         round_trips
     }
 
-    /// The counts arrive with replication heartbeats. In a sparse mesh most are missing, so none are used.
+    /// The counts arrive with replication heartbeats. If idle streams are closed, most are missing, so none are used.
     fn traffic(&self) -> BTreeMap<Region, u64> {
-        if self.mesh.is_sparse() { BTreeMap::new() } else { self.traffic.by_region() }
+        if self.mesh.tuning().keeps_idle_streams { self.traffic.by_region() } else { BTreeMap::new() }
     }
 
     fn has_sparse_mesh(&self) -> bool {

@@ -31,8 +31,6 @@ const RUNS_MAX: usize = 64;
 /// The time between ticks while the daemon accepts writes, and otherwise. A shorter rollback may go unnoticed.
 const BUSY_TICK: Duration = Duration::from_millis(500);
 const IDLE_TICK: Duration = Duration::from_secs(2);
-/// The idle time between ticks in a sparse mesh.
-const SPARSE_IDLE_TICK: Duration = Duration::from_secs(10);
 /// How many members each tick is reported to. In a larger cluster they take turns.
 const REPORT_FANOUT: usize = 16;
 /// Long, because a call that times out counts against the health of its link.
@@ -189,13 +187,14 @@ pub(crate) async fn report_progress(context: Arc<ClusterMembership>) {
         let mut peers = local.others();
         lock(&detector.heard).retain(|node, _| peers.binary_search(node).is_ok() || local.mesh.has_open_connection(*node));
         peers.retain(|node| local.mesh.has_open_connection(*node));
-        if local.mesh.is_sparse() {
-            // A report would keep an idle connection open. It goes to those that may rely on this daemon's disk, and to its gateways.
-            let (table, council) = (local.mesh.peers(), local.council.status());
-            let is_own_gateway = |node: NodeId| table.get(node).is_some_and(|peer| peer.gateway && local.mesh.is_neighbor(node));
-            let is_fellow_voter = |node: NodeId| council.voters.contains(&node) && council.voters.contains(&local.id());
-            peers.retain(|node| local.mesh.has_open_channel(*node) || is_own_gateway(*node) || is_fellow_voter(*node));
-        }
+        // A report would keep an idle connection open. It goes to those that may rely on this daemon's disk, and to its gateways.
+        let table = local.mesh.peers();
+        let council = local.council.status();
+        let is_own_gateway = |node: NodeId| table.get(node).is_some_and(|peer| peer.gateway && local.mesh.is_neighbor(node));
+        let is_fellow_voter = |node: NodeId| council.voters.contains(&node) && council.voters.contains(&local.id());
+        peers.retain(|node| local.mesh.has_open_channel(*node) || is_own_gateway(*node) || is_fellow_voter(*node));
+        // The mesh reuses a table only if no task holds it.
+        drop(table);
         if !peers.is_empty()
             && let Some(progress) = detector.tick().await
         {
@@ -208,7 +207,7 @@ pub(crate) async fn report_progress(context: Arc<ClusterMembership>) {
             }
         }
         sleep(BUSY_TICK).await;
-        let idle_tick = if local.mesh.is_sparse() { SPARSE_IDLE_TICK } else { IDLE_TICK };
+        let idle_tick = IDLE_TICK * local.mesh.tuning().slowdown;
         while began.elapsed() < idle_tick && head.has_changed().is_ok_and(|has_changed| !has_changed) {
             sleep(BUSY_TICK).await;
         }

@@ -112,7 +112,7 @@ impl RedisPath {
     }
 }
 
-/// Sends the flush times to each member until it has confirmed them. In a sparse mesh only the daemon that flushed sends them to all,
+/// Sends the flush times to each member until it has confirmed them. Only the daemon that flushed sends them to all,
 /// and the others to their neighbors. Runs forever.
 pub(crate) async fn spread_flushes(path: Arc<RedisPath>) {
     let (local, mut view_changed) = (&path.local, path.local.view_changed.subscribe());
@@ -126,7 +126,7 @@ pub(crate) async fn spread_flushes(path: Arc<RedisPath>) {
         let mut is_complete = true;
         for member in view.members.values().filter(|member| member.node != local.id() && !flushes.is_empty()) {
             let (node, store) = (member.node, member.store);
-            if confirmed.get(&store) != Some(&flushes) && (is_own || !local.mesh.is_sparse() || local.mesh.is_neighbor(node)) {
+            if confirmed.get(&store) != Some(&flushes) && (is_own || local.mesh.is_neighbor(node)) {
                 is_complete = false;
                 if local.mesh.is_connected(node) && !in_flight.contains_key(&store) {
                     in_flight.insert(store, None);

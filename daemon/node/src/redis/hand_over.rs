@@ -204,7 +204,7 @@ impl RedisPath {
         }
     }
 
-    /// In a sparse mesh, a member with writes for this daemon has a connection to it.
+    /// A member with writes for this daemon has a connection to it.
     pub(super) fn connected_peers(&self) -> BTreeSet<NodeId> {
         self.local.others().into_iter().filter(|peer| self.local.mesh.has_open_connection(*peer) && self.is_reachable(*peer)).collect()
     }

@@ -29,7 +29,7 @@ pub(crate) const BULK_BYTES: usize = 64 << 10;
 /// The initial delay before a broken channel is reopened. It grows to replication's maximum back-off, and ends early if the peer
 /// reconnects.
 const PAUSE: Duration = Duration::from_millis(20);
-/// In a sparse mesh, a channel is closed once it has not been used for between one and two of these (M16).
+/// A channel counts as idle once it has not been used for between one and two of these (M16).
 const IDLE_CHECK: Duration = Duration::from_secs(15);
 
 /// A message on a channel: a protocol message ([`Request`] or [`Answer`]), or a forwarded proposal or its result.
@@ -59,7 +59,7 @@ impl QuorumLink {
 /// The place of one channel to a peer.
 #[derive(Debug, Default)]
 pub(crate) struct LinkSlot {
-    /// In a sparse mesh, it is set by the first message, which waits in its outbox until the channel is open.
+    /// For a channel that is opened on demand, it is set by the first message, which waits in its outbox until the channel is open.
     link: Option<Arc<QuorumLink>>,
     is_needed: Arc<Notify>,
 }
@@ -94,12 +94,12 @@ async fn pump(outbox: &LinkOutbox, mut out: ChannelSender) {
     }
 }
 
-/// Keeps a channel to `peer` open while it is a member. In a sparse mesh, it is open only while it is used.
+/// Keeps a channel to `peer` open while it is a member, or opens one on demand (M16).
 pub(crate) async fn maintain_link(context: Arc<StrongPath>, peer: NodeId, class: Traffic) {
     let (mut backoff, mut has_broken) = (Backoff::new(PAUSE, context.local.options.backoff.1), false);
     while context.local.view.load().members.contains_key(&peer) {
         // What a broken channel has lost is sent again at once (Q19).
-        let is_on_demand = context.local.mesh.is_sparse() && !std::mem::take(&mut has_broken);
+        let is_on_demand = !context.local.mesh.tuning().keeps_idle_streams && !std::mem::take(&mut has_broken);
         if is_on_demand && !is_needed(&context, peer, class).await {
             continue;
         }
@@ -127,7 +127,7 @@ async fn is_needed(context: &StrongPath, peer: NodeId, class: Traffic) -> bool {
     let notify = {
         let mut links = lock(&context.strong.links);
         let slot = slot_of(links.entry(peer).or_default(), class);
-        if slot.link.is_some() || !context.local.mesh.is_sparse() {
+        if slot.link.is_some() || context.local.mesh.tuning().keeps_idle_streams {
             return true;
         }
         Arc::clone(&slot.is_needed)
@@ -211,13 +211,13 @@ impl QuorumEngine {
         Arc::clone(slot_of(lock(&self.links).entry(peer).or_default(), class).link.get_or_insert_with(|| self.new_link()))
     }
 
-    /// Returns once the mesh is sparse and the link has been removed for lack of use.
+    /// Returns once the link has been removed for lack of use.
     async fn unlink_when_idle(&self, peer: NodeId, class: Traffic, link: &QuorumLink) {
         loop {
             tokio::time::sleep(IDLE_CHECK).await;
             // Under the lock, so that the next message gets a new link.
             let mut links = lock(&self.links);
-            if self.mesh.is_sparse() && !link.is_used.swap(false, Ordering::Relaxed) && link.pending_forwards.is_empty() {
+            if !self.mesh.tuning().keeps_idle_streams && !link.is_used.swap(false, Ordering::Relaxed) && link.pending_forwards.is_empty() {
                 slot_of(links.entry(peer).or_default(), class).link = None;
                 return;
             }
@@ -252,7 +252,7 @@ impl QuorumEngine {
     /// Whether a quorum of every slot has been reachable since startup. It also becomes true after one operation deadline, so that a
     /// partitioned daemon does not wait forever.
     pub(crate) fn has_reached_quorums(&self) -> bool {
-        let is_linked = |node| node == self.me.node || self.mesh.is_sparse() || self.link_for(node, false).is_some();
+        let is_linked = |node| node == self.me.node || !self.mesh.tuning().keeps_idle_streams || self.link_for(node, false).is_some();
         let is_in_reach = |set: &Arc<Configuration>| {
             nearest_quorum_micros(set, |member| self.round_trip_micros(member.node).filter(|_| is_linked(member.node))).is_some()
         };
@@ -263,11 +263,11 @@ impl QuorumEngine {
         self.has_reached_quorums.fetch_or(has_met, Ordering::Relaxed) || has_met
     }
 
-    /// The open channel to `peer` for this traffic class, if any. In a sparse mesh, one is opened if the peer is reachable.
+    /// The open channel to `peer` for this traffic class, if any. One that was closed as idle is opened if the peer is reachable.
     pub(crate) fn link_for(&self, peer: NodeId, is_bulk: bool) -> Option<Arc<QuorumLink>> {
         let mut links = lock(&self.links);
         let slot = &mut links.get_mut(&peer)?[usize::from(is_bulk)];
-        if slot.link.is_none() && self.mesh.is_sparse() && self.mesh.is_connected(peer) {
+        if slot.link.is_none() && !self.mesh.tuning().keeps_idle_streams && self.mesh.is_connected(peer) {
             slot.link = Some(self.new_link());
             slot.is_needed.notify_one();
         }

@@ -79,7 +79,7 @@ pub(crate) const ERASURE: ServiceId = ServiceId(43);
 pub(crate) const FILE_LEVEL: ServiceId = ServiceId(47);
 /// ACME challenges, seal keys and session ticket keys. The process encodes the messages.
 pub(crate) const CERTIFICATES: ServiceId = ServiceId(48);
-/// Watermarks in a sparse mesh (E14). The request is a [`WatermarkRequest`], and the response an optional [`WatermarkReport`].
+/// Watermarks of members without a stream (E14). The request is a [`WatermarkRequest`], and the response an optional [`WatermarkReport`].
 pub(crate) const WATERMARKS: ServiceId = ServiceId(49);
 /// Calls for Redis commands, and the stream of published messages. Since cluster format 3.
 pub(crate) const REDIS: ServiceId = ServiceId(50);

@@ -71,7 +71,7 @@ proptest! {
 fn every_kind_of_datagram_is_among_the_seen_ones() {
     let (_, _, seen) = victim();
     let kinds: BTreeSet<(u8, u8)> = seen.iter().map(|(_, bytes)| (bytes[0], if bytes[0] == 3 { bytes[1] } else { 0 })).collect();
-    // Two pools; summary, reachability, round trips, heartbeat, member request or leave.
+    // The pool; summary, digest, reachability, round trips, heartbeat, member request or leave.
     assert!(kinds.len() >= 6, "{kinds:?}");
 }
 

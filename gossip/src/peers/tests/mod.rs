@@ -284,6 +284,10 @@ impl Net {
         self.nodes[&NodeId(node)].peers.table()
     }
 
+    fn is_publisher(&self, node: u128) -> bool {
+        self.nodes[&NodeId(node)].peers.membership.is_publisher()
+    }
+
     fn sees(&self, node: u128, peer: u128) -> Option<Liveness> {
         self.table(node).get(NodeId(peer)).map(|peer| peer.liveness)
     }

@@ -34,7 +34,7 @@ fn m5_everybody_finds_everybody_through_one_seed_that_is_far_away() {
     let mut net = Net::new(20);
     let places = ["us-east", "eu-west", "asia"];
     (1..=12u128).for_each(|node| net.start_alone(profile(node, places[node as usize % 3], 1)));
-    // All nodes use 7 as their seed. It is not a gateway.
+    // All nodes use 7 as their seed. It is not a publisher.
     (1..=12).filter(|node| *node != 7).for_each(|node| net.connect(NodeId(node), NodeId(7)));
     for _ in 0..30 {
         net.run(ms(100));
@@ -51,12 +51,17 @@ fn m5_three_regions_of_two_nodes_see_each_other_and_know_each_others_gateways() 
     let mut net = Net::of(3, &THREE_BY_TWO);
     net.converge_within(s(3));
     net.run(s(1));
-    assert!(net.running().iter().all(|node| net.table(*node).gateway));
+    assert!(net.running().iter().all(|node| net.is_publisher(*node)));
     net.start(profile(7, "asia", 1));
     net.until(s(3), "7 is in", Net::is_converged);
     net.run(s(2));
-    assert!(!net.table(7).gateway, "two gateways are enough");
-    assert_eq!(net.table(1).peers.values().filter(|peer| peer.gateway).count(), 5);
+    assert!(!net.is_publisher(7), "two publishers are enough");
+    let gateways = |net: &Net| net.table(1).peers.values().filter(|peer| peer.gateway).count();
+    assert_eq!(gateways(&net), 6);
+    let now = net.now;
+    net.at(NodeId(1)).configure(now, &MeshTuning::SPARSE);
+    net.drain(NodeId(1));
+    assert_eq!(gateways(&net), 5);
 }
 
 #[test]
@@ -65,17 +70,17 @@ fn m5_a_crash_is_known_in_all_regions_through_summaries() {
     net.converge_within(s(3));
     net.run(s(5));
     net.crash(3);
-    net.until(s(6), "3, no gateway, is down everywhere", |net| net.all_see(3, Liveness::Down));
+    net.until(s(6), "3, no publisher, is down everywhere", |net| net.all_see(3, Liveness::Down));
     net.crash(4);
-    net.until(s(6), "4, a gateway, is down everywhere", |net| net.all_see(4, Liveness::Down));
+    net.until(s(6), "4, a publisher, is down everywhere", |net| net.all_see(4, Liveness::Down));
     net.run(s(2));
-    assert!(net.table(6).gateway, "6 took the place of 4");
+    assert!(net.is_publisher(6), "6 took the place of 4");
     net.start(profile(3, "us-east", 2));
     net.start(profile(4, "eu-west", 2));
     net.converge_within(s(4));
-    net.until(s(2), "4 is a gateway again, and 6 no more", |net| net.table(4).gateway && !net.table(6).gateway);
+    net.until(s(2), "4 is a publisher again, and 6 no more", |net| net.is_publisher(4) && !net.is_publisher(6));
     net.run(s(20));
-    assert!(net.is_converged(), "ceasing to be a gateway is not dying");
+    assert!(net.is_converged(), "ceasing to be a publisher is not dying");
 }
 
 #[test]
@@ -170,6 +175,23 @@ fn m5_a_partition_between_regions_heals_by_itself() {
 }
 
 #[test]
+fn m5_a_region_that_another_publisher_still_reaches_is_not_down() {
+    for (third, expected) in [("us-east", Liveness::Alive), ("asia", Liveness::Suspect)] {
+        let mut net = Net::of(9, &[("us-east", 1), ("eu-west", 1), (third, 1)]);
+        net.converge_within(s(3));
+        net.run(s(3));
+        net.cut_between(&[1], &[2]);
+        net.run(s(4));
+        for _ in 0..300 {
+            net.run(ms(100));
+            assert_eq!(net.sees(1, 2), Some(expected), "at {:?} with {third}", net.now);
+        }
+        net.crash(2);
+        net.until(s(6), "2 is down", |net| net.all_see(2, Liveness::Down));
+    }
+}
+
+#[test]
 fn m5_a_partition_inside_a_region_heals_by_itself() {
     let mut net = Net::of(10, &[("us-east", 5), ("eu-west", 2)]);
     net.converge_within(s(3));
@@ -222,7 +244,7 @@ fn m6_a_one_way_partition_is_detected_within_two_seconds_and_only_on_its_link() 
     assert_eq!(net.running().iter().map(unhealthy).sum::<usize>(), 2);
     assert_eq!(net.table(1).rank(&[NodeId(3), NodeId(4), NodeId(1)]), [NodeId(1), NodeId(4), NodeId(3)]);
     net.run(s(30));
-    assert!(!net.all_see(1, Liveness::Down) && !net.all_see(3, Liveness::Down), "indirect probes keep both alive");
+    assert!(!net.all_see(1, Liveness::Down) && !net.all_see(3, Liveness::Down), "their regions keep both alive");
 }
 
 #[test]

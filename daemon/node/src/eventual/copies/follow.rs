@@ -24,7 +24,7 @@ use crate::wire::{self, CopyRequest, CopyStreamRequest, CopyStreamResponse};
 
 /// A stream is considered broken after this many heartbeat intervals without a message.
 const TIMEOUT_HEARTBEATS: u32 = 20;
-/// In a sparse mesh, the subscriptions end after this long without a read of a key that this daemon is no replica of (M16).
+/// Subscriptions count as idle after this long without a read of a key that this daemon is no replica of (M16).
 const UNUSED_MAX: Duration = Duration::from_secs(60);
 /// After a replica rejects a stream, the retry delay is this multiple of the maximum backoff.
 const REFUSED_BACKOFF_FACTOR: u32 = 30;
@@ -236,7 +236,7 @@ impl FollowedStream<'_> {
             let lookups = self.context.copies.meters.lookups();
             if lookups != used.0 {
                 used = (lookups, heard);
-            } else if self.context.local.mesh.is_sparse() && heard >= used.1 + UNUSED_MAX {
+            } else if !self.context.local.mesh.tuning().keeps_idle_streams && heard >= used.1 + UNUSED_MAX {
                 return FollowEnd::Gone;
             }
             tokio::select! {

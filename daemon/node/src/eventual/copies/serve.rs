@@ -106,11 +106,10 @@ impl ReadPath {
     pub(crate) fn want_copies(&self, view: &ClusterView, ns: &Namespace, slot: Slot) {
         CopyMeters::add(&self.copies.meters.misses);
         if self.copies.is_on {
-            // Their invalidations only arrive sooner than the replicas'. In a sparse mesh, that is not worth a stream from each.
-            let is_full_mesh = !self.local.mesh.is_sparse();
-            let others = view.members.keys().copied().take_while(|_| is_full_mesh).filter(|&node| node != self.local.id());
+            // Their invalidations only arrive sooner than the replicas'. That is not worth opening a connection to each.
+            let others = if self.local.mesh.tuning().all_are_gateways { self.local.others() } else { Vec::new() };
             let replicas: Vec<NodeId> = view.replicas(ns, slot).read.into_iter().filter(|&node| node != self.local.id()).collect();
-            let is_new = lock(&self.copies.holder).subscribe(&replicas, others, slot);
+            let is_new = lock(&self.copies.holder).subscribe(&replicas, others.into_iter(), slot);
             if is_new {
                 self.copies.wanted.send_replace(());
             }

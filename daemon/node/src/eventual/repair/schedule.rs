@@ -17,8 +17,6 @@ use crate::wire::error::ExchangeError;
 const RECHECK_DELAY: Duration = Duration::from_secs(1);
 /// A peer whose writes lag by more than this is still delivering its log, so a comparison would be premature.
 const DELIVERY_LAG_MAX: Duration = Duration::from_secs(2);
-/// The same in a sparse mesh, where watermarks take seconds to arrive (E14).
-const SPARSE_DELIVERY_LAG_MAX: Duration = Duration::from_secs(10);
 
 /// The time of each peer's next comparison.
 struct RepairSchedule {
@@ -119,7 +117,7 @@ pub(crate) async fn rounds(context: Arc<AntiEntropy>) {
                     let has_compared = round(&context, peer).await;
                     turns.done(Instant::now(), peer);
                     // The replicas take turns, so that the traffic does not grow with their number (M16).
-                    if has_compared && context.local.mesh.is_sparse() {
+                    if has_compared && !context.local.mesh.tuning().keeps_idle_streams {
                         tokio::time::sleep(turns.pause()).await;
                     }
                 }
@@ -141,7 +139,7 @@ pub(crate) async fn rounds(context: Arc<AntiEntropy>) {
 fn is_delivering(context: &AntiEntropy, peer: NodeId) -> bool {
     let sent_through = super::lock(&context.watermarks.horizon).heard(peer).sent_through;
     let behind_ms = context.local.now().millis().saturating_sub(sent_through.wall().millis());
-    let lag_max = if context.local.mesh.is_sparse() { SPARSE_DELIVERY_LAG_MAX } else { DELIVERY_LAG_MAX };
+    let lag_max = DELIVERY_LAG_MAX * context.local.mesh.tuning().slowdown;
     context.local.mesh.is_connected(peer) && u128::from(behind_ms) > lag_max.as_millis()
 }
 
