@@ -54,12 +54,12 @@ impl CacheCluster {
         other.region == self.me.region || other.round_trip.unwrap_or(self.options.lease) < reach
     }
 
-    /// Whether the peer has missed at most a heartbeat or two. In a sparse mesh most peers get none, so gossip decides.
+    /// Whether the peer has missed at most a heartbeat or two. If it gets none, gossip decides.
     fn is_responsive(&self, state: &SyncState, other: &PeerCache) -> bool {
-        if state.topology.is_some() {
+        if !state.topology.gets_heartbeats(other.member.node) {
             return other.is_reachable;
         }
-        let max_age = 3 * self.options.heartbeat + 2 * other.member.round_trip.unwrap_or_default();
-        other.synced_at.is_some_and(|at| at.elapsed() < max_age)
+        let max_age = 3 * state.topology.limits.heartbeat(&self.options) + 2 * other.member.round_trip.unwrap_or_default();
+        other.is_reachable && other.synced_at.is_some_and(|at| at.elapsed() < max_age)
     }
 }

@@ -14,8 +14,8 @@
 //!   emptied.
 //! - **U3** Each heartbeat fetches the purges that the peer has applied and this cache has not. If they are no longer in the journal,
 //!   everything is purged.
-//! - **U4** A heartbeat that leaves no purge missing grants a lease, counted from when it was sent. A cache without leases from a majority,
-//!   itself included, is isolated.
+//! - **U4** A heartbeat that leaves no purge missing grants a lease, counted from when it was sent. A cache without a lease by U9
+//!   is isolated.
 //! - **U5** A purge is settled when the accepting daemon and a majority have it on disk, and every lease that they had granted has expired
 //!   or is held by a cache that also has the purge. Any later majority of leases includes one of them, so a cache either has the purge or
 //!   knows that it is isolated.
@@ -23,13 +23,16 @@
 //! - **U7** A miss only goes to a daemon that ranks higher for the key, so daemons never wait for each other in a cycle.
 //! - **U8** The journal is written in the same commit as the vector, so a restarted daemon can still name the purges that it reports.
 //!
-//! In a sparse mesh, heartbeats and pushes go through two *relays* in each region, and at most twelve *voters* stand for all caches:
+//! Heartbeats and pushes go through the *relays* of each region, and the *voters* stand for all caches. By default every cache is both
+//! ([`topology`]).
 //!
-//! - **U9** A relay gets its lease from a majority of the voters. Any other cache gets it from a relay, for no longer than that relay's own.
+//! - **U9** A cache gets its lease from a majority of the voters, or from one cache, for no longer than that cache's own.
 //! - **U10** A purge is settled only when a majority of the voters also have it on disk.
 //!
 //! Leases rely on monotonic clocks whose rates differ by less than 5 %. They do not use wall clocks.
 
+mod full_heartbeat;
+mod heartbeat;
 mod home;
 mod journal;
 mod peers;
@@ -37,7 +40,6 @@ mod peers;
 mod pinned;
 mod receipt;
 mod relay;
-mod sparse_sync;
 mod sync;
 #[cfg(test)]
 mod tests;
@@ -64,7 +66,7 @@ use crate::cache::{Cache, PurgeEpoch};
 use crate::planted::PlantedBug;
 use journal::{JournalCursor, PurgeJournal, PurgeVector};
 use receipt::PurgeEvent;
-use topology::CacheTopology;
+use topology::{CacheTopology, RoleLimits};
 use wire::{CacheCall, PurgeEntry};
 
 pub use peers::{CacheMember, CachePeers, ClusterOptions, ClusterParts, PeerChannel, PeerFault};
@@ -108,15 +110,16 @@ struct SyncState {
     /// The daemon is stopping.
     is_closed: bool,
     others: BTreeMap<NodeId, PeerCache>,
-    /// Set in a sparse mesh.
-    topology: Option<CacheTopology>,
-    /// The [`CachePeers::sparse_version`] that `others` is from.
+    topology: CacheTopology,
+    /// The version of the member list that `others` is from, if the node reports one.
     members_version: Option<u64>,
-    /// Until when a relay has leased to this cache (U9).
+    /// Until when another cache has passed its lease on to this one (U9).
     relayed_lease: Option<Instant>,
     /// When each lease that this daemon granted expires.
     granted: BTreeMap<NodeId, Instant>,
     unsent: Vec<Arc<PurgeEntry>>,
+    /// The latest purge that this process has pushed.
+    last_pushed: Option<Arc<PurgeEntry>>,
     /// For each cache, the highest locally accepted purge that it has confirmed.
     confirmed: BTreeMap<NodeId, u64>,
     /// The waiter for each purge's confirmations, by purge number. Each cache confirms once.
@@ -132,17 +135,27 @@ struct PeerCache {
     synced_at: Option<Instant>,
     /// Whether a task sends it heartbeats or fetches its purges.
     has_task: bool,
-    /// In a sparse mesh: whether it seems reachable, and its incarnation when it last did.
+    /// Whether it seems reachable, and its incarnation when it last did.
     is_reachable: bool,
     incarnation: Incarnation,
-    /// In a sparse mesh: up to where this cache has the purges of its journal.
+    /// Up to where this cache has the purges of its journal.
     cursor: JournalCursor,
+    /// When it last sent a [`full_heartbeat`].
+    full_heartbeat_at: Option<Instant>,
 }
 
 impl PeerCache {
     fn new(member: CacheMember) -> Self {
-        let (incarnation, cursor) = Default::default();
-        Self { member, has_cache: true, synced_at: None, has_task: false, is_reachable: false, incarnation, cursor }
+        Self {
+            member,
+            has_cache: true,
+            synced_at: None,
+            has_task: false,
+            is_reachable: false,
+            incarnation: Incarnation::default(),
+            cursor: JournalCursor::default(),
+            full_heartbeat_at: None,
+        }
     }
 }
 
@@ -167,11 +180,12 @@ impl CacheCluster {
             is_member: false,
             is_closed: false,
             others: BTreeMap::new(),
-            topology: None,
+            topology: CacheTopology::of(RoleLimits::of(None), &parts.me, std::iter::empty()),
             members_version: None,
             relayed_lease: None,
             granted: BTreeMap::new(),
             unsent: Vec::new(),
+            last_pushed: None,
             confirmed: BTreeMap::new(),
             waiting: BTreeMap::new(),
         };

@@ -54,7 +54,7 @@ pub struct PurgeReceipt {
 #[derive(Debug, Clone)]
 pub(super) enum PurgeEvent {
     Confirmed(PurgeConfirmation),
-    /// In a sparse mesh, a member that was assumed to have a cache has none.
+    /// A member that was assumed to have a cache has none.
     NoCache(NodeId),
 }
 
@@ -76,8 +76,9 @@ pub struct PurgeProgress {
     accepted_at: Instant,
     /// The region of each cache.
     caches: BTreeMap<NodeId, Arc<str>>,
-    /// Set in a sparse mesh (U10).
-    voters: Option<BTreeSet<NodeId>>,
+    /// The voters (U10), and how many there may be.
+    voters: BTreeSet<NodeId>,
+    voters_max: usize,
     incoming: mpsc::UnboundedReceiver<PurgeEvent>,
     /// The daemons that have confirmed, and those of the caches that have it on disk.
     confirmed: BTreeSet<NodeId>,
@@ -112,10 +113,13 @@ impl CacheCluster {
 
     /// Accepts a purge, unless [`CacheCluster::accepts_purges`] is false.
     pub(crate) fn purge(self: &Arc<Self>, batch: PurgeBatch) -> Option<PurgeProgress> {
-        let (accepted_at, (confirm, incoming)) = (Instant::now(), mpsc::unbounded_channel());
+        let accepted_at = Instant::now();
+        let (confirm, incoming) = mpsc::unbounded_channel();
         self.adopt_members();
         let mut state = self.state();
-        state.accepts_purges().then_some(())?;
+        if !state.accepts_purges() {
+            return None;
+        }
         let previous = state.journal.applied.of(self.store);
         let (number, epoch) = (self.first_number.max(previous + 1), PurgeEpoch(self.cache.epoch().0 + 1));
         self.accept(&mut state, Arc::new(PurgeEntry { source: self.store, number, previous, epoch, batch }));
@@ -127,20 +131,19 @@ impl CacheCluster {
             let unconfirmed = || RegionPurged { region: region.clone(), daemons: 0, confirmed: 0, took: Duration::ZERO };
             regions.entry(region.clone()).or_insert_with(unconfirmed).daemons += 1;
         }
-        let (voters, (confirmed, kept, open_leases)) =
-            (state.topology.as_ref().map(|topology| topology.voters.clone()), Default::default());
         Some(PurgeProgress {
             cluster: self.clone(),
             number,
             epoch,
             accepted_at,
             caches,
-            voters,
+            voters: state.topology.voters.clone(),
+            voters_max: state.topology.limits.voters,
             incoming,
-            confirmed,
-            kept,
+            confirmed: BTreeSet::new(),
+            kept: BTreeSet::new(),
             regions,
-            open_leases,
+            open_leases: BTreeMap::new(),
         })
     }
 
@@ -199,11 +202,13 @@ impl PurgeProgress {
 
     /// Stops waiting for a daemon without a cache. Returns the progress of its region.
     fn leave_out(&mut self, node: NodeId) -> Option<RegionPurged> {
-        (!self.confirmed.contains(&node)).then_some(())?;
+        if self.confirmed.contains(&node) {
+            return None;
+        }
         // A lease that it seems to hold is still awaited, because it may have restarted with a cache.
         let name = self.caches.remove(&node)?;
-        if self.voters.as_ref().is_some_and(|voters| voters.contains(&node)) {
-            self.voters = Some(voters(self.caches.iter().map(|(node, region)| (*node, region))));
+        if self.voters.contains(&node) {
+            self.voters = voters(self.caches.iter().map(|(node, region)| (*node, region)), self.voters_max);
         }
         self.regions.get_mut(&name)?.daemons -= 1;
         self.regions.retain(|_, region| region.daemons > 0);
@@ -227,8 +232,7 @@ impl PurgeProgress {
 
     /// When the purge settles (U5, U10). `None` until this daemon and a majority have it on disk.
     fn settles_at(&self) -> Option<Instant> {
-        let has_voters = |voters: &BTreeSet<NodeId>| voters.intersection(&self.kept).count() > voters.len() / 2;
-        let has_voters = self.voters.as_ref().is_none_or(has_voters) || PlantedBug::VotersNotAwaited.is_planted();
+        let has_voters = self.voters.intersection(&self.kept).count() > self.voters.len() / 2 || PlantedBug::VotersNotAwaited.is_planted();
         let has_majority = has_voters && self.kept.len() > self.caches.len() / 2 && self.kept.contains(&self.cluster.me.node);
         let open = self.open_leases.values().filter(|_| !PlantedBug::LeasesNotAwaited.is_planted());
         has_majority.then(|| open.copied().max().unwrap_or(self.accepted_at))

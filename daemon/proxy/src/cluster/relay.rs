@@ -1,12 +1,13 @@
-//! Calls to all caches of a sparse mesh (U9).
+//! Calls to all caches (U9).
 //!
 //! ```text
 //!   caller ──> a relay of its region ──> a relay of the target region ──> each cache there
 //! ```
 //!
 //! All of these hops use connections that stay open. The caller makes one call for each region, so a far region does not delay the
-//! responses of a near one.
+//! responses of a near one. A relay needs no hops to a region in which all caches are relays.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -19,32 +20,60 @@ use super::{CacheCluster, PeerFault, SyncState};
 impl CacheCluster {
     /// Sends a call to every other cache once, and ignores the responses.
     pub(crate) fn notify_all(self: &Arc<Self>, call: &CacheCall) {
-        let (state, body) = (self.state(), encode(call));
-        if state.topology.is_some() {
-            return self.broadcast(&state, &body, false, |_, _, _| ());
-        }
-        for node in state.caches().map(|other| other.member.node) {
+        let state = self.state();
+        let body = encode(call);
+        for node in self.direct_caches(&state) {
             self.background.spawn(self.peers.call(node, body.clone(), self.options.lease / 2, false));
         }
+        self.call_through_relays(&state, call, false, |_, _, _| ());
     }
 
     /// Pushes locally accepted purges to all caches, and records their confirmations.
-    pub(super) fn push_through_relays(self: &Arc<Self>, state: &SyncState, entries: Vec<Arc<PurgeEntry>>) {
-        self.broadcast(state, &encode(&CacheCall::RelayedPush(entries)), true, |cluster, node, response| {
+    pub(super) fn push_to_all(self: &Arc<Self>, state: &SyncState, entries: Vec<Arc<PurgeEntry>>) {
+        let body = encode(&CacheCall::Push(entries.clone()));
+        for node in self.direct_caches(state) {
+            self.push_to(node, body.clone());
+        }
+        self.call_through_relays(state, &CacheCall::RelayedPush(entries), true, |cluster, node, response| {
             if let Some(report) = decode(response) {
                 cluster.confirm(&mut cluster.state(), node, &report);
             }
         });
     }
 
-    /// Sends a call to every region, through all relays if it `is_idempotent`.
-    fn broadcast(self: &Arc<Self>, state: &SyncState, body: &Bytes, is_idempotent: bool, on_response: fn(&Self, NodeId, &[u8])) {
-        let Some(topology) = &state.topology else { return };
+    /// Sends an encoded [`CacheCall::Push`] to one cache, and records its confirmation.
+    pub(super) fn push_to(self: &Arc<Self>, node: NodeId, body: Bytes) {
+        let cluster = self.clone();
+        self.background.spawn(async move {
+            match cluster.call(node, body, cluster.options.lease / 2).await {
+                Ok(report) => cluster.confirm(&mut cluster.state(), node, &report),
+                Err(PeerFault::NoCache) => drop(cluster.record_no_cache(node, None)),
+                Err(PeerFault::Unanswered) => {}
+            }
+        });
+    }
+
+    /// The other caches that this one calls itself.
+    fn direct_caches(&self, state: &SyncState) -> impl Iterator<Item = NodeId> {
+        let direct = state.topology.relays.iter().filter(|(region, _)| state.topology.is_direct(region));
+        direct.flat_map(|(_, relays)| relays).copied().filter(|node| *node != self.me.node)
+    }
+
+    /// Sends a call to the remaining regions, through all relays if it `is_idempotent`.
+    fn call_through_relays(
+        self: &Arc<Self>,
+        state: &SyncState,
+        call: &CacheCall,
+        is_idempotent: bool,
+        on_response: fn(&Self, NodeId, &[u8]),
+    ) {
+        let topology = &state.topology;
+        let body = LazyCell::new(|| encode(call));
         let own_relays = topology.relays.get(&self.me.region).map_or(1, Vec::len);
-        for (region, relays) in &topology.relays {
+        for (region, relays) in topology.relays.iter().filter(|(region, _)| !topology.is_direct(region)) {
             for lane in (0..).take(if is_idempotent { own_relays.max(relays.len()) } else { 1 }) {
-                let (cluster, request) =
-                    (self.clone(), RelayRequest { caller: self.me.node, region: region.clone(), lane, body: body.clone() });
+                let cluster = self.clone();
+                let request = RelayRequest { caller: self.me.node, region: region.clone(), lane, body: body.clone() };
                 self.background.spawn(async move {
                     for (node, response) in cluster.pass_to_relay(&cluster.me.region, request).await {
                         match response {
@@ -62,7 +91,7 @@ impl CacheCluster {
         let (lane, call, mut responses) = (usize::from(request.lane), encode(&CacheCall::Relay(request)), Vec::new());
         let relay = || {
             let state = self.state();
-            let relays = state.topology.as_ref()?.relays.get(region)?;
+            let relays = state.topology.relays.get(region)?;
             relays.get(lane % relays.len().max(1)).copied()
         };
         while let Some(relay) = relay().filter(|relay| responses.iter().all(|(tried, _)| tried != relay)) {

@@ -11,19 +11,15 @@ use isochrone_ident::{NodeId, WallMicros};
 use metrics::{counter, gauge};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::journal::PurgeVector;
-use super::topology::CacheTopology;
-use super::wire::{CacheCall, CatchUp, FlushReport, PurgeEntry, decode, encode};
+use super::topology::{CacheTopology, RoleLimits};
+use super::wire::{FlushReport, PurgeEntry, decode, encode};
 use super::{CacheCluster, PeerCache, PeerFault, SyncState};
 use crate::cache::{Cache, Purge, PurgeEpoch, PurgeWhat};
 use crate::planted::PlantedBug;
 
-/// Purges that arrive within this time after a push are batched into the next one.
-const PUSH_PAUSE: Duration = Duration::from_millis(3);
-/// The same in a sparse mesh, where each push is many calls for the relays.
-const SPARSE_PUSH_PAUSE: Duration = Duration::from_millis(20);
 /// The longest lease that a daemon requests.
 const LEASE_MAX: Duration = Duration::from_secs(60);
 
@@ -47,8 +43,8 @@ pub(super) fn lease_expiry(lease: Duration) -> Instant {
 impl CacheCluster {
     /// Updates the peers from the council's member list.
     pub(crate) fn adopt_members(self: &Arc<Self>) {
-        let (mut guard, version) = (self.state(), self.peers.sparse_version());
-        let state = &mut *guard;
+        let state = &mut *self.state();
+        let version = self.peers.sparse_version();
         if version.is_some() && version == state.members_version {
             return;
         }
@@ -67,6 +63,9 @@ impl CacheCluster {
             other.member = member;
             if version.is_some() {
                 other.set_reachable(self.peers.reachable_incarnation(node));
+            } else {
+                // The node does not say, so only heartbeats decide.
+                other.is_reachable = true;
             }
         }
         self.start_heartbeats(state);
@@ -74,12 +73,10 @@ impl CacheCluster {
 
     /// Decides which peers get heartbeats, and starts a task for each that has none.
     pub(super) fn start_heartbeats(self: &Arc<Self>, state: &mut SyncState) {
-        let caches = || state.caches().map(|other| (&other.member, other.is_reachable));
-        state.topology = state.members_version.map(|_| CacheTopology::of(&self.me, caches()));
+        let caches = state.caches().map(|other| (&other.member, other.is_reachable));
+        state.topology = CacheTopology::of(RoleLimits::of(state.members_version), &self.me, caches);
         for (node, other) in &mut state.others {
-            if state.topology.as_ref().is_none_or(|topology| topology.gets_heartbeats(*node))
-                && !std::mem::replace(&mut other.has_task, true)
-            {
+            if state.topology.gets_heartbeats(*node) && !std::mem::replace(&mut other.has_task, true) {
                 self.background.spawn(self.clone().send_heartbeats(*node));
             }
         }
@@ -88,13 +85,9 @@ impl CacheCluster {
 
     /// Recomputes the lease from the latest heartbeats (U4, U9).
     pub(super) fn renew_lease(&self, state: &SyncState) {
-        let (mut synced, is_voter): (Vec<_>, _) = match &state.topology {
-            None => (state.caches().map(|other| other.synced_at).collect(), true),
-            Some(topology) => {
-                let others = topology.voters.iter().filter_map(|voter| state.others.get(voter));
-                (others.map(|other| other.synced_at).collect(), topology.voters.contains(&self.me.node))
-            }
-        };
+        let voters = &state.topology.voters;
+        let is_voter = voters.contains(&self.me.node);
+        let mut synced: Vec<_> = voters.iter().filter_map(|voter| state.others.get(voter)).map(|other| other.synced_at).collect();
         synced.sort_unstable();
         let micros = |at: Instant| (at - self.started).as_micros() as u64;
         let end = |from: Instant| micros(from + self.options.lease);
@@ -120,56 +113,9 @@ impl CacheCluster {
         is_isolated
     }
 
-    /// Sends heartbeats to a daemon for as long as it is a member that needs them (U3).
-    pub(super) async fn send_heartbeats(self: Arc<Self>, node: NodeId) {
-        loop {
-            let (sent, lease) = (Instant::now(), self.options.lease);
-            let is_sparse = {
-                let state = &mut *self.state();
-                let Some(other) = state.others.get_mut(&node) else { return };
-                other.has_task = state.topology.as_ref().is_none_or(|topology| topology.gets_heartbeats(node));
-                if !other.has_task {
-                    return;
-                }
-                state.topology.is_some()
-            };
-            let pause = if is_sparse {
-                Some(self.sparse_heartbeat(node).await)
-            } else {
-                let call = encode(&CacheCall::Heartbeat { applied: self.applied(), lease });
-                self.handle_catch_up(node, sent, self.call(node, call, lease / 2).await)
-            };
-            let Some(pause) = pause else { return };
-            sleep_until(sent + pause).await;
-        }
-    }
-
     /// Calls a peer and decodes its response.
     pub(super) async fn call<T: DeserializeOwned>(&self, node: NodeId, call: Bytes, deadline: Duration) -> Result<T, PeerFault> {
         self.peers.call(node, call, deadline, false).await.and_then(|bytes| decode(&bytes).ok_or(PeerFault::Unanswered))
-    }
-
-    /// Handles a heartbeat response. Returns the delay until the next heartbeat, or `None` if the peer is no longer a member.
-    fn handle_catch_up(&self, node: NodeId, sent: Instant, response: Result<CatchUp, PeerFault>) -> Option<Duration> {
-        let mut state = self.state();
-        let other = state.others.get_mut(&node)?;
-        let pause = match response {
-            Err(PeerFault::Unanswered) => self.options.heartbeat,
-            Err(PeerFault::NoCache) => {
-                other.has_cache = false;
-                state.granted.remove(&node);
-                self.options.lease
-            }
-            Ok(CatchUp { missed, applied, report }) => {
-                other.has_cache = true;
-                other.synced_at = other.synced_at.max(applied.is_some().then_some(sent));
-                self.apply(&mut state, missed, applied.as_ref());
-                self.confirm(&mut state, node, &report);
-                if applied.is_some() { self.options.heartbeat } else { Duration::ZERO }
-            }
-        };
-        self.renew_lease(&state);
-        Some(pause)
     }
 
     /// Applies the new purges. If any are missing before them, or up to `reach`, everything is purged (U3).
@@ -224,7 +170,8 @@ impl CacheCluster {
         loop {
             self.has_unsent.notified().await;
             self.push_unsent();
-            sleep(if self.peers.sparse_version().is_some() { SPARSE_PUSH_PAUSE } else { PUSH_PAUSE }).await;
+            let pause = self.state().topology.limits.push_pause;
+            sleep(pause).await;
         }
     }
 
@@ -234,18 +181,8 @@ impl CacheCluster {
             return;
         }
         let unsent = std::mem::take(&mut state.unsent);
-        if state.topology.is_some() {
-            return self.push_through_relays(&state, unsent);
-        }
-        let body = encode(&CacheCall::Push(unsent));
-        for node in state.caches().map(|other| other.member.node) {
-            let (cluster, body) = (self.clone(), body.clone());
-            self.background.spawn(async move {
-                if let Ok(report) = cluster.call(node, body, cluster.options.lease / 2).await {
-                    cluster.confirm(&mut cluster.state(), node, &report);
-                }
-            });
-        }
+        state.last_pushed = unsent.last().cloned();
+        self.push_to_all(&state, unsent);
     }
 
     /// Persists applied purges in batches (U2, U8).
@@ -270,7 +207,7 @@ impl CacheCluster {
         }
     }
 
-    fn report(&self, state: &mut SyncState) -> FlushReport {
+    pub(super) fn report(&self, state: &mut SyncState) -> FlushReport {
         let (now, (flushed, is_kept)) = (Instant::now(), self.flushed.borrow().clone());
         state.granted.retain(|_, until| *until > now);
         FlushReport { flushed, is_kept, leases: state.granted.iter().map(|(node, until)| (*node, *until - now)).collect() }
@@ -285,16 +222,5 @@ impl CacheCluster {
             drop(timeout(self.options.heartbeat, flushed.wait_for(|(flushed, _)| flushed.of(first.source) >= last)).await);
         }
         Some(self.report(&mut self.state()))
-    }
-
-    /// Handles a heartbeat and grants a lease (U4).
-    pub(crate) fn handle_heartbeat(&self, from: NodeId, known: &PurgeVector, lease: Duration) -> CatchUp {
-        let mut state = self.state();
-        state.granted.insert(from, lease_expiry(lease));
-        if let Some(other) = state.others.get_mut(&from) {
-            other.has_cache = true;
-        }
-        let (missed, is_all) = state.journal.after(known);
-        CatchUp { missed, applied: is_all.then(|| state.journal.applied.clone()), report: self.report(&mut state) }
     }
 }

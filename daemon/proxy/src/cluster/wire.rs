@@ -32,7 +32,7 @@ pub(crate) struct PurgeEntry {
 pub(crate) enum CacheCall {
     /// Purges that the caller accepted, in order. The response is a [`FlushReport`].
     Push(Vec<Arc<PurgeEntry>>),
-    /// The caller's applied purges and the lease that it requests. The response is a [`CatchUp`].
+    /// The heartbeat of earlier releases: the caller's applied purges and the lease that it requests. The response is a [`CatchUp`].
     Heartbeat { applied: PurgeVector, lease: Duration },
     /// Best-effort updates: keys invalidated by unsafe requests, and the nanoseconds of their rate limits that clients have used.
     Hints { changed: Vec<WireKey>, spent: Vec<(u64, u64)> },
@@ -48,7 +48,7 @@ pub(crate) enum CacheCall {
     Tail { watcher: u64, filter: String },
     /// Ends that subscription.
     TailEnd { watcher: u64 },
-    /// The heartbeat of a sparse mesh. The response is a [`SyncResponse`]. This and the later calls are sent only in such a mesh (U9).
+    /// A heartbeat. The response is a [`SyncResponse`].
     Sync {
         /// Zero if the caller only wants the purges.
         lease: Duration,
@@ -114,7 +114,7 @@ pub(crate) struct FlushReport {
     pub(crate) leases: Vec<(NodeId, Duration)>,
 }
 
-/// The response to a heartbeat.
+/// The response to [`CacheCall::Heartbeat`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct CatchUp {
     pub(crate) missed: Vec<Arc<PurgeEntry>>,

@@ -1,11 +1,11 @@
-//! Heartbeats in a sparse mesh (U9). They carry only what has changed, and pass a relay's lease on to its region.
+//! Heartbeats (U3, U4). They carry only what has changed, and pass the responder's lease on (U9).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use isochrone_ident::{Incarnation, NodeId};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use super::journal::{JournalCursor, PurgeVector};
 use super::receipt::PurgeEvent;
@@ -13,9 +13,6 @@ use super::sync::lease_expiry;
 use super::wire::{CacheCall, PurgeEntry, SyncResponse, encode};
 use super::{CacheCluster, PeerCache, PeerFault, SyncState};
 use crate::planted::PlantedBug;
-
-/// A lease is renewed this many times in its duration. It has to last for two of these intervals and a round trip, because it is passed on.
-const RENEWALS: u32 = 4;
 
 impl PeerCache {
     /// Records what gossip says about the peer. A restart may have given it a cache.
@@ -28,24 +25,54 @@ impl PeerCache {
 }
 
 impl CacheCluster {
+    /// Sends heartbeats to a daemon for as long as it is a member that needs them.
+    pub(super) async fn send_heartbeats(self: Arc<Self>, node: NodeId) {
+        loop {
+            {
+                let state = &mut *self.state();
+                let Some(other) = state.others.get_mut(&node) else { return };
+                other.has_task = state.topology.gets_heartbeats(node);
+                if !other.has_task {
+                    return;
+                }
+            }
+            let sent = Instant::now();
+            let pause = self.send_heartbeat(node, sent).await;
+            sleep_until(sent + pause).await;
+        }
+    }
+
     /// Sends one heartbeat. Returns the interval until the next.
-    pub(super) async fn sparse_heartbeat(self: &Arc<Self>, node: NodeId) -> Duration {
-        let (sent, lease) = (Instant::now(), self.options.lease);
-        let Some(peer_lease) = self.sync_with(node, lease).await else { return self.options.heartbeat };
+    async fn send_heartbeat(self: &Arc<Self>, node: NodeId, sent: Instant) -> Duration {
+        let lease = self.options.lease;
+        let last_pushed = self.state().last_pushed.clone();
+        let peer_lease = match self.sync_with(node, lease).await {
+            Some(peer_lease) => peer_lease,
+            None if self.send_full_heartbeat(node).await => Duration::ZERO,
+            None => return self.options.heartbeat,
+        };
         let peer_lease = if PlantedBug::RelayExtendsLease.is_planted() { lease } else { peer_lease };
         let state = &mut *self.state();
         state.others.entry(node).and_modify(|other| other.synced_at = other.synced_at.max(Some(sent)));
-        // The peer's clock may run faster than this one.
-        state.relayed_lease = state.relayed_lease.max(Some(sent + lease.min(peer_lease * 19 / 20)));
+        if !peer_lease.is_zero() {
+            // The peer's clock may run faster than this one.
+            state.relayed_lease = state.relayed_lease.max(Some(sent + lease.min(peer_lease * 19 / 20)));
+        }
         self.renew_lease(state);
-        self.options.heartbeat.max(lease / RENEWALS)
+        // A push or its response was lost, or the peer's disk was slow. A repeated push changes nothing, and returns the confirmation.
+        if let Some(entry) = last_pushed
+            && state.confirmed.get(&node) < Some(&entry.number)
+        {
+            self.push_to(node, encode(&CacheCall::Push(vec![entry])));
+        }
+        state.topology.limits.heartbeat(&self.options)
     }
 
     /// Fetches the purges that a peer has applied and this cache has not. Returns how long the peer's lease still lasted.
     async fn sync_with(self: &Arc<Self>, node: NodeId, lease: Duration) -> Option<Duration> {
-        let (own, since) = {
+        let (own, since, granted) = {
             let state = self.state();
-            (state.journal.cursor, state.others.get(&node)?.cursor)
+            (state.journal.cursor, state.others.get(&node)?.cursor, state.granted.get(&node).copied())
         };
         let deadline = self.options.lease / 2;
         let SyncResponse { cursor, news, lease_left_ms } =
@@ -54,6 +81,8 @@ impl CacheCluster {
                 Err(PeerFault::Unanswered) => return None,
                 Err(PeerFault::NoCache) => {
                     self.record_no_cache(node, None);
+                    // Its lease has ended with its cache, unless it has restarted and got a new one since.
+                    self.state().granted.retain(|holder, until| *holder != node || Some(*until) != granted);
                     return None;
                 }
             };
@@ -97,12 +126,18 @@ impl CacheCluster {
         }
     }
 
-    /// In a sparse mesh, finds out whether a member that this cache has never heard from has a cache at all.
+    /// Finds out whether a member that this cache has never heard from has a cache at all.
     pub(super) fn check_has_cache(self: &Arc<Self>, state: &mut SyncState, node: NodeId) {
-        if let Some(other) =
-            state.others.get_mut(&node).filter(|other| state.topology.is_some() && other.cursor == JournalCursor::default())
-        {
+        if let Some(other) = state.others.get_mut(&node).filter(|other| other.cursor == JournalCursor::default()) {
             self.sync_once(other);
+        }
+    }
+
+    /// Records a lease. A peer that requests one has a cache.
+    pub(super) fn grant_lease(self: &Arc<Self>, state: &mut SyncState, from: NodeId, lease: Duration) {
+        state.granted.insert(from, lease_expiry(lease));
+        if state.others.get_mut(&from).is_some_and(|other| !std::mem::replace(&mut other.has_cache, true)) {
+            self.start_heartbeats(state);
         }
     }
 
@@ -116,11 +151,8 @@ impl CacheCluster {
     ) -> SyncResponse {
         let state = &mut *self.state();
         if !lease.is_zero() {
-            state.granted.insert(from, lease_expiry(lease));
-            if state.others.get_mut(&from).is_some_and(|other| !std::mem::replace(&mut other.has_cache, true)) {
-                self.start_heartbeats(state);
-            }
-            // This cache sends the peer no heartbeats, so it would never learn of a purge whose push was lost.
+            self.grant_lease(state, from, lease);
+            // If this cache sends the peer no heartbeats, it would never learn of a purge whose push was lost.
             if let Some(other) =
                 state.others.get_mut(&from).filter(|other| other.cursor != theirs && !PlantedBug::NoReverseSync.is_planted())
             {
