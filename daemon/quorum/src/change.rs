@@ -226,9 +226,9 @@ pub(crate) fn next_revision(current: Option<&Envelope>, context: &DecisionContex
 
 /// Returns the register's next state, or the verdict if the change leaves the register unchanged.
 fn evaluate(current: Option<&Envelope>, change: &Change, context: &DecisionContext) -> Result<NextRegister, Verdict> {
-    let repeat =
-        current.and_then(|envelope| envelope.answered(change.id)).filter(|_| !Mutation::ForgetRequests.is_planted(context.mutation));
-    if let Some(answered) = repeat {
+    if let Some(answered) = current.and_then(|envelope| envelope.answered(change.id))
+        && !Mutation::ForgetRequests.is_planted(context.mutation)
+    {
         return Err(duplicate_verdict(answered, change.id, context));
     }
     admit(current, change, context).map_err(Verdict::Refused)?;

@@ -229,8 +229,11 @@ impl SessionAct {
 
 /// Returns the request unless it is in the ring, which means that it has already been handled.
 fn unless_handled(current: Option<&Envelope>, request: Option<RequestId>, context: &DecisionContext) -> Option<RequestId> {
+    if Mutation::LeaveWithoutForgoing.is_planted(context.mutation) {
+        return None;
+    }
     let is_new = |id: &RequestId| current.is_none_or(|envelope| envelope.answered(*id).is_none());
-    request.filter(is_new).filter(|_| !Mutation::LeaveWithoutForgoing.is_planted(context.mutation))
+    request.filter(is_new)
 }
 
 /// Cancels a request that has not arrived yet, by adding it to the ring (L6). The content is unchanged.
