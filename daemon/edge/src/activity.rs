@@ -38,10 +38,6 @@ pub struct Activity {
     extra_timeout_ms: AtomicU64,
     /// Since when writes to the client have been blocked, or [`NEVER`].
     blocked_ms: AtomicU64,
-    /// Requests whose response is being produced.
-    pending_responses: AtomicU32,
-    /// Requests whose body has not fully arrived.
-    uploading: AtomicU32,
     is_draining: AtomicBool,
     /// The client has closed its sending side.
     is_eof: AtomicBool,
@@ -69,8 +65,6 @@ impl Activity {
             header_started_ms: AtomicU64::new(0),
             extra_timeout_ms: AtomicU64::new(0),
             blocked_ms: AtomicU64::new(NEVER),
-            pending_responses: AtomicU32::new(0),
-            uploading: AtomicU32::new(0),
             is_draining: AtomicBool::new(false),
             is_eof: AtomicBool::new(false),
         })
@@ -110,21 +104,9 @@ impl Activity {
         self.working.load(Ordering::Relaxed) > 0
     }
 
-    /// Counts a response as pending until the guard is dropped.
-    pub(crate) fn track_response(self: &Arc<Self>) -> CountGuard {
-        CountGuard::new(self, |activity| &activity.pending_responses)
-    }
-
-    /// Counts a request body as incomplete until the guard is dropped.
-    pub(crate) fn upload(self: &Arc<Self>) -> CountGuard {
-        CountGuard::new(self, |activity| &activity.uploading)
-    }
-
-    /// Whether a client that has half-closed the connection should still get its response (RFC 9112 section 9.6). Its request must be
-    /// complete, and must not be in a long wait such as a lock's queue, which a disconnect cancels.
-    pub(crate) fn survives_half_close(&self) -> bool {
-        let is_none = |count: &AtomicU32| count.load(Ordering::Relaxed) == 0;
-        !is_none(&self.pending_responses) && is_none(&self.uploading) && self.extra_timeout_ms.load(Ordering::Relaxed) == 0
+    /// Whether a request is in a long wait, such as a lock's queue.
+    pub(crate) fn is_in_long_wait(&self) -> bool {
+        self.extra_timeout_ms.load(Ordering::Relaxed) > 0
     }
 
     /// Whether a request's headers have partly arrived.
@@ -223,26 +205,6 @@ impl Drop for Working {
     }
 }
 
-/// Increments one of the activity's counters until it is dropped.
-#[derive(Debug)]
-pub(crate) struct CountGuard {
-    activity: Arc<Activity>,
-    count: fn(&Activity) -> &AtomicU32,
-}
-
-impl CountGuard {
-    fn new(activity: &Arc<Activity>, count: fn(&Activity) -> &AtomicU32) -> Self {
-        count(activity).fetch_add(1, Ordering::Relaxed);
-        Self { activity: Arc::clone(activity), count }
-    }
-}
-
-impl Drop for CountGuard {
-    fn drop(&mut self) {
-        (self.count)(&self.activity).fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 /// Accumulates a byte count, and adds it to a metric in batches.
 #[derive(Debug)]
 struct ByteCounter {
@@ -313,7 +275,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Watched<T> {
             return Poll::Ready(Ok(()));
         }
         // The socket is read during a long wait, to notice a client that closes the connection.
-        let is_waiting = self.activity.extra_timeout_ms.load(Ordering::Relaxed) > 0;
+        let is_waiting = self.activity.is_in_long_wait();
         if is_waiting != self.is_waiting {
             self.is_waiting = is_waiting;
             (self.on_waiting)(&self.inner, is_waiting);

@@ -21,7 +21,6 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, Stream};
 use http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, IF_MATCH};
 use http::{HeaderValue, Method, Request, Response, StatusCode, request};
-use hyper::body::Incoming;
 use isochrone_ident::{NodeId, WallMicros};
 use serde::Serialize;
 use sha2::{Digest, Sha256};
@@ -42,7 +41,6 @@ use crate::problem::{ApiProblem, Kind, explain};
 use crate::route::namespace_and_key;
 use crate::sites::SiteOperator;
 use crate::survey::{ClusterSurvey, SurveyRoutes};
-use crate::unread_body::BorrowedBody;
 use crate::upload::{self, RequestBody, WholeUpload};
 use audit::{AuditLog, PendingAudit};
 use certificates::CertificateOperator;
@@ -620,15 +618,11 @@ fn revision_etag(revision: u64) -> HeaderValue {
 }
 
 impl RequestHandler for Admin {
-    fn try_fast_path(&self, _request: &mut Request<Incoming>) -> Option<Response<ResponseBody>> {
-        None
-    }
-
     fn now(&self) -> WallMicros {
         (self.0.wall)()
     }
 
-    fn respond(&self, request: Request<BorrowedBody>) -> BoxFuture<'static, Response<ResponseBody>> {
+    fn respond<B: RequestBody>(&self, request: Request<B>) -> BoxFuture<'static, Response<ResponseBody>> {
         let admin = self.clone();
         Box::pin(async move { admin.handle(request).await })
     }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::Stream;
 use hyper::body::{Body, Frame, SizeHint};
 
-use crate::activity::{CountGuard, Working};
+use crate::activity::Working;
 use crate::auth::StreamGuard;
 
 type BodyChunks = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
@@ -21,7 +21,6 @@ pub struct ResponseBody {
     working: Option<Working>,
     /// Whether the body is finite, so that a client that has half-closed the connection still gets all of it.
     is_finite: bool,
-    pending_response: Option<CountGuard>,
 }
 
 enum ResponseContent {
@@ -39,7 +38,7 @@ impl ResponseBody {
     /// A complete body.
     #[must_use]
     pub const fn whole(bytes: Bytes) -> Self {
-        Self { content: ResponseContent::Whole(bytes), working: None, is_finite: true, pending_response: None }
+        Self { content: ResponseContent::Whole(bytes), working: None, is_finite: true }
     }
 
     /// An open-ended stream, which lasts as long as the client is connected and has the right to it.
@@ -49,7 +48,7 @@ impl ResponseBody {
 
     /// A finite stream, whose end the client waits for.
     pub(crate) fn stream_with_end(chunks: impl Stream<Item = Bytes> + Send + 'static) -> Self {
-        Self { content: ResponseContent::Stream(Box::pin(chunks)), working: None, is_finite: true, pending_response: None }
+        Self { content: ResponseContent::Stream(Box::pin(chunks)), working: None, is_finite: true }
     }
 
     /// The length in bytes, where it is known.
@@ -72,9 +71,8 @@ impl ResponseBody {
         self.working = Some(working);
     }
 
-    /// Keeps the response counted as pending until the end of the body, if the body is finite.
-    pub(crate) fn track_response(&mut self, pending_response: CountGuard) {
-        self.pending_response = Some(pending_response).filter(|_| self.is_finite);
+    pub(crate) const fn is_finite(&self) -> bool {
+        self.is_finite
     }
 }
 

@@ -2,20 +2,9 @@
 
 use std::ops::Range;
 
-use crate::fragment::RequestScan;
+pub use crate::http1_server::fuzz::fast_path_request;
 use crate::path;
-pub use crate::plain::fuzz::fast_path_request;
 use crate::range::{self, RangeSelection};
-
-/// Scans an HTTP/1.1 connection's bytes in reads of `read_size`, and returns what hyper gets.
-#[must_use]
-pub fn replace_fragment(bytes: &[u8], read_size: usize) -> Vec<u8> {
-    let (mut bytes, mut scan) = (bytes.to_vec(), RequestScan::default());
-    for read in bytes.chunks_mut(read_size) {
-        scan.replace_fragment(read);
-    }
-    bytes
-}
 
 /// The bytes that a `Range` header selects. `None`: the header is ignored. `Some(None)`: it is unsatisfiable.
 #[must_use]

@@ -27,16 +27,13 @@
 //!
 //! # The fast path
 //!
-//! The `plain` module serves simple HTTP/1.1 requests without hyper. A GET that [`Backend::glance`] can serve is parsed in the read buffer
-//! and its response written to the output buffer, without a task, a boxed future, a header map or a string. Pipelined responses leave in
-//! one write, and an idle connection holds no buffer. Other requests with simple framing use the same parser and go through the API.
-//! Anything else is passed to hyper from its first byte, so that only one parser interprets ambiguous input. `examples/hot_path.rs`
-//! measures a hit over sockets: two thirds of its cost is in the kernel. Large values that are requested repeatedly are sent from files
+//! In HTTP/1.1 (`http1_server`), a GET that [`Backend::glance`] can serve is parsed in the read buffer and its response written to the
+//! output buffer, without a task, a boxed future, a header map or a string. Other requests go through the same parser (`http1`), which is
+//! also the proxy's. `examples/hot_path.rs` measures a hit over sockets. Large values that are requested repeatedly are sent from files
 //! (`sendfile`).
 //!
 //! A session token (E9) is opaque to this crate, which checks its syntax, passes it on with every command, and returns the token in the
-//! receipt. The fast path borrows it from the request and copies the new one into the thread's buffer. A token of 160 bytes in each
-//! direction adds 0.26 us to a request in the same example.
+//! receipt. The fast path borrows it from the request and copies the new one into the thread's buffer.
 //!
 //! # API semantics
 //!
@@ -95,8 +92,9 @@ pub mod fuzz;
 mod guard;
 mod headers;
 mod host;
+mod http1;
+mod http1_server;
 pub mod http3;
-mod hyper_io;
 mod json;
 mod limits;
 mod listener;
@@ -105,7 +103,6 @@ mod namespaces;
 mod openapi;
 mod outgoing_budget;
 mod path;
-mod plain;
 mod problem;
 mod protocol;
 mod range;
@@ -182,12 +179,21 @@ pub mod serving {
     pub use crate::fragment::{MarkFragments, is_marked as has_fragment, mark_of_http3};
     pub use crate::guard::{ConnectionDriver, End, Guard, drained, last_word};
     pub use crate::headers::put_decimal;
+    pub use crate::http1::{Content, Left, Outbox, Wire, begin, put_date, put_field};
     pub use crate::limits::ConnectionLimits;
-    pub use crate::plain::{Content, Left, Outbox, Wire, begin, put_date, put_field};
     pub use crate::protocol::{Protocol, tell};
     pub use crate::sendfile::{FILE_BYTES_MIN, Files};
     pub use crate::sockets::Sockets;
     pub use crate::tls::{Written, greet, read_pair, written_at};
     pub use crate::transport::Transport;
     pub use crate::unread_body::{BorrowedBody, Unread, discard, lend};
+}
+
+/// Plumbing for the proxy. It is not a supported API.
+#[doc(hidden)]
+pub mod internal {
+    /// The HTTP/1 codec, and the parts of a connection loop.
+    pub mod http1 {
+        pub use crate::http1::*;
+    }
 }

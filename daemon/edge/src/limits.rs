@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::http1::RequestLimits;
 use crate::sendfile::FileOptions;
 
 /// The limits of a listener and of the API behind it. Each field says what happens when it is exceeded.
@@ -16,6 +17,7 @@ pub struct EdgeLimits {
     /// The size of the request line and headers, at least 1 KiB. If exceeded: 431. Beyond twice the limit, the connection is also closed.
     pub header_bytes: usize,
     /// The number of request headers, at least 8. If exceeded: as for `header_bytes`.
+    /// HTTP/1 allows at most 256.
     pub headers: usize,
     /// Open connections, across all threads of a listener. If exceeded: 503 and close, or just close with TLS.
     pub connections: usize,
@@ -158,8 +160,8 @@ impl EdgeLimits {
         self.saga_bytes.saturating_mul(2).saturating_add((self.saga_steps as u64).saturating_mul(16 << 10))
     }
 
-    /// The parser's own limit on the number of headers: twice `headers`.
-    pub(crate) const fn headers_hard(&self) -> usize {
-        self.headers.saturating_mul(2)
+    /// The limits at which the HTTP/1 parser gives up. A request between these and the configured ones keeps its connection.
+    pub(crate) const fn of_requests(&self) -> RequestLimits {
+        RequestLimits { head_bytes: self.header_bytes_hard(), line_bytes: usize::MAX, headers: self.headers.saturating_mul(2) }
     }
 }

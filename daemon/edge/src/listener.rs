@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{HeaderValue, Request, Response};
-use hyper::body::Incoming;
 use isochrone_ident::WallMicros;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -22,7 +21,7 @@ use crate::problem::Kind;
 use crate::protocol::Protocol;
 use crate::sockets::{ListenError, Sockets};
 use crate::tls::{Tls, greet};
-use crate::unread_body::BorrowedBody;
+use crate::upload::RequestBody;
 
 /// Where and how to listen.
 #[derive(Debug, Clone)]
@@ -162,19 +161,11 @@ impl RequestHandler for Api {
         Some(self)
     }
 
-    fn try_fast_path(&self, request: &mut Request<Incoming>) -> Option<Response<ResponseBody>> {
-        Self::try_fast_path(self, request)
-    }
-
     fn now(&self) -> WallMicros {
         Self::now(self)
     }
 
-    fn respond(&self, request: Request<BorrowedBody>) -> BoxFuture<'static, Response<ResponseBody>> {
+    fn respond<B: RequestBody>(&self, request: Request<B>) -> BoxFuture<'static, Response<ResponseBody>> {
         Self::respond(self, request)
-    }
-
-    fn extra_timeout(&self, request: &Request<Incoming>) -> Duration {
-        Self::extra_timeout(self, request.method(), request.uri().path())
     }
 }

@@ -1,4 +1,4 @@
-//! Handles the unread rest of a request body when the response is ready first.
+//! Handles the unread rest of a body from hyper when the response is ready first.
 //!
 //! In HTTP/1.1 the next request follows the body. A short rest is therefore discarded, and otherwise the response gets `Connection: close`,
 //! so that the client does not lose its next request (RFC 9112 section 9.6). In HTTP/2 the rest is discarded while the response is sent,
@@ -17,8 +17,6 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use isochrone_ident::lock;
 use tokio::time::timeout;
 
-use crate::activity::{Activity, CountGuard};
-
 /// The longest rest of an HTTP/1.1 body that is discarded.
 const SHORT_BYTES_MAX: u64 = 64 << 10;
 /// The timeout for discarding it.
@@ -34,16 +32,6 @@ type RemainingBody = Arc<Mutex<Option<Incoming>>>;
 pub struct BorrowedBody {
     body: Option<Incoming>,
     remaining: RemainingBody,
-    /// Held until the body is complete.
-    upload: Option<CountGuard>,
-}
-
-impl BorrowedBody {
-    /// Counts an upload on the connection until the body ends.
-    pub(crate) fn track_upload(mut self, activity: &Arc<Activity>) -> Self {
-        self.upload = (!self.is_end_stream()).then(|| activity.upload());
-        self
-    }
 }
 
 /// Receives the unread rest of a [`BorrowedBody`] body.
@@ -58,7 +46,7 @@ pub struct Unread {
 pub fn lend(request: Request<Incoming>) -> (Request<BorrowedBody>, Unread) {
     let remaining = RemainingBody::default();
     let unread = Unread { remaining: Arc::clone(&remaining), expects_continue: request.headers().contains_key(EXPECT) };
-    (request.map(|body| BorrowedBody { body: Some(body), remaining, upload: None }), unread)
+    (request.map(|body| BorrowedBody { body: Some(body), remaining }), unread)
 }
 
 /// Discards the rest of an HTTP/2 body in a separate task, so that the client can go on to read the response.
@@ -114,7 +102,7 @@ impl Body for BorrowedBody {
         let frame = self.body.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx));
         if matches!(frame, Poll::Ready(None)) {
             // A chunked body never reports `is_end_stream`.
-            (self.body, self.upload) = (None, None);
+            self.body = None;
         }
         frame
     }

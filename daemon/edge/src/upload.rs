@@ -18,7 +18,7 @@ use crate::problem::{ApiProblem, Kind};
 /// The most memory that is preallocated for a body before it arrives.
 const AHEAD_BYTES_MAX: usize = 256 << 10;
 
-/// A request body that the API can read: hyper's, or one in memory.
+/// A request body that the API can read.
 pub trait RequestBody: Body<Data = Bytes, Error: std::fmt::Display> + Send + Unpin + 'static {}
 
 impl<B: Body<Data = Bytes, Error: std::fmt::Display> + Send + Unpin + 'static> RequestBody for B {}

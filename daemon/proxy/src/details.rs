@@ -7,7 +7,8 @@ use http::{Extensions, HeaderMap, HeaderName, HeaderValue};
 use hyper::ext::ReasonPhrase;
 use isochrone_freshness::Stored;
 
-use crate::message::{HeaderCase, PreferredUpstream, RawTarget};
+use crate::http1::{HeaderCase, RawTarget};
+use crate::message::PreferredUpstream;
 
 pub(crate) const CASE: HeaderName = HeaderName::from_static("isochrone-case");
 pub(crate) const REASON: HeaderName = HeaderName::from_static("isochrone-reason");

@@ -23,8 +23,6 @@ pub mod compat;
 mod deprecated;
 mod details;
 pub mod front;
-#[doc(hidden)] // public for the fuzz targets only
-pub mod http1;
 mod jwks;
 mod message;
 mod pipeline;
@@ -40,6 +38,8 @@ pub mod upstream;
 pub use crate::deprecated::{AnsweredBy, Visitor, visitor};
 pub use body::{BodyError, RequestBody, ResponseBody};
 pub use client_info::{ClientInfo, Interim, NoInterim, NotUpgraded, UpgradeEnd};
+#[doc(hidden)]
+pub use isochrone_edge::internal::http1;
 pub use jwks::{JwksSource, TokenError};
 pub use pipeline::{BodyEnd, CacheResult, NoObserver, Observer, Outcome, Proxy, ProxyParts, Why, WhyNotStored, WhyVariant};
 pub use pipeline::{PurgeListener, TailError, explain_not_stored};

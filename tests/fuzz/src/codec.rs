@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use http::{HeaderMap, Method};
-use isochrone_proxy::http1::{BodyDecoder, Decoded, Framing, RequestLimits, header_slots, parse_request, parse_response};
+use isochrone_edge::internal::http1::{BodyDecoder, Decoded, Framing, RequestLimits, header_slots, parse_request, parse_response};
 
 use crate::http1::{Parsed, hyper_requests};
 use crate::input::{block_on, read_sizes};

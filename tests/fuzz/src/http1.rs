@@ -11,7 +11,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use isochrone_edge::fuzz::{fast_path_request, replace_fragment};
+use isochrone_edge::fuzz::fast_path_request;
 use isochrone_ident::lock;
 use isochrone_proxy::front::fuzz::read_proxy_header;
 use ppp::{HeaderResult, v1, v2};
@@ -44,22 +44,6 @@ pub(crate) fn hyper_requests(bytes: &[u8]) -> Vec<Parsed> {
     let io = TokioIo::new(tokio::io::join(bytes, tokio::io::sink()));
     drop(block_on(Builder::new().half_close(true).serve_connection(io, service)));
     std::mem::take(&mut lock(&found))
-}
-
-/// The scan for `#` stops hyper at the first request line that has one, and at no earlier request. Read sizes do not matter.
-pub fn fragment_http1(input: &[u8]) -> Option<()> {
-    // hyper drops a fragment silently. It keeps a `$`, which therefore stands for `#` in the reference run.
-    let swap = |from, to, bytes: &[u8]| bytes.iter().map(|&byte| if byte == from { to } else { byte }).collect::<Vec<u8>>();
-    let input = swap(b'$', b'!', input);
-    let scanned = replace_fragment(&input, usize::MAX);
-    for size in read_sizes(&input) {
-        assert_eq!(replace_fragment(&input, size), scanned, "reads of {size} bytes");
-    }
-    let lines = |bytes: &[u8]| hyper_requests(&swap(b'#', b'$', bytes)).into_iter().map(|found| format!("{} {}", found.method, found.uri));
-    let sent: Vec<String> = lines(&input).collect();
-    let expected: Vec<String> = sent.iter().take_while(|line| !line.contains('$')).cloned().collect();
-    assert_eq!(lines(&scanned).collect::<Vec<_>>(), expected);
-    sent.first().map(drop)
 }
 
 /// What the client API's fast path accepts, hyper reads as the same request of the same length.

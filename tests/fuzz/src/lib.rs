@@ -27,7 +27,7 @@ pub use api::api_request;
 pub use codec::{http1_chunked, http1_request, http1_response};
 pub use credentials::{jwks, jwt, signed_url};
 pub use freshness::{freshness, http_date};
-pub use http1::{api_fast_path, fragment_http1, proxy_protocol};
+pub use http1::{api_fast_path, proxy_protocol};
 pub use http2::{fragment_http2, fragment_path};
 pub use http3::http3_frames;
 pub use proxy::{origin_response, peer_message};

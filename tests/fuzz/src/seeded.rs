@@ -34,7 +34,6 @@ targets! {
     api_request: 300,
     cache_tags: 1000,
     esi_template: 500,
-    fragment_http1: 300,
     fragment_http2: 200,
     fragment_path: 200,
     freshness: 300,

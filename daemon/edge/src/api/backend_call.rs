@@ -14,8 +14,9 @@ use super::write::content_type_of;
 use super::{Api, cached_namespace};
 use crate::budget::HeldBytes;
 use crate::headers::{self, HeaderSink};
+use crate::http1::{begin, end_with_length, put_field};
+use crate::http1_server::{SimpleCommand, SimpleRead, SimpleWrite};
 use crate::meter::RequestInFlight;
-use crate::plain::{SimpleCommand, SimpleRead, SimpleWrite, begin, end_with_length, put_field};
 use crate::problem::ApiProblem;
 
 /// A backend call for a fast-path request.

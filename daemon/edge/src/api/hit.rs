@@ -15,7 +15,8 @@ use crate::auth::ClientIdentity;
 use crate::budget::SMALL_BYTES;
 use crate::cors;
 use crate::headers::{self, HeaderSink};
-use crate::plain::{Content, SimpleRead, begin, end_with_length, put_field};
+use crate::http1::{Content, begin, end_with_length, put_field};
+use crate::http1_server::SimpleRead;
 use crate::problem::{ApiProblem, Kind};
 use crate::sendfile::FILE_BYTES_MIN;
 

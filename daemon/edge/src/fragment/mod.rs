@@ -1,16 +1,14 @@
 //! Detects a `#` in a request target. The HTTP libraries silently drop the fragment, so the request would address a different key.
 //!
-//! In HTTP/1.1, the `#` is replaced with a byte that hyper rejects. In HTTP/2 and HTTP/3, the compressed headers are scanned as they
+//! The HTTP/1 parser refuses it by itself. In HTTP/2 and HTTP/3, the compressed headers are scanned as they
 //! arrive. A request with such a path gets an extra marker header, and its handler rejects it. A client that sends the marker itself is
 //! rejected too. Input that the scan cannot parse is passed on unchanged, for the library to reject.
 
 mod compression;
-mod http1;
 mod http2;
 
 use http::{HeaderMap, HeaderName};
 
-pub(crate) use http1::RequestScan;
 pub use http2::MarkFragments;
 
 use crate::meter::refused;

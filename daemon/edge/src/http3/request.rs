@@ -182,7 +182,7 @@ async fn send_with_timeout(sending: impl Future<Output = Result<(), StreamError>
     }
 }
 
-/// Adjusts the response headers as hyper does for HTTP/1.1 and HTTP/2.
+/// Adjusts the response headers as hyper does for HTTP/2.
 fn complete(headers: &mut HeaderMap, status: StatusCode, method: &Method, length: Option<u64>) {
     for name in &CONNECTION_HEADERS {
         headers.remove(name);

@@ -105,7 +105,7 @@ async fn a_target_with_a_fragment_is_rejected() {
         let response = exchange(listener.address(), put("issue#12", more).as_bytes()).await;
         assert!(response.starts_with("HTTP/1.1 400") && response.contains("%23"), "{more:?} gave {response:?}");
         let mut stream = TcpStream::connect(listener.address()).await.unwrap();
-        // This request arrives in two pieces, has a `#` where one is allowed, and moves the connection to hyper.
+        // This request arrives in two pieces, and has a `#` where one is allowed.
         stream.write_all(b"PUT /v1/kv/data/a HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\nx-note: one").await.unwrap();
         sleep(Duration::from_millis(20)).await;
         stream.write_all(b" #two\r\n\r\n1\r\n#\r\n0\r\n\r\n").await.unwrap();
@@ -145,6 +145,48 @@ async fn a_chunked_upload_keeps_its_connection() {
     let chunked = "PUT /v1/kv/data/a HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n";
     let response = exchange(listener.address(), [chunked, &get("a", true)].concat().as_bytes()).await;
     assert!(response.starts_with("HTTP/1.1 204") && response.ends_with("\r\n\r\nx"), "{response}");
+}
+
+#[tokio::test]
+async fn a_redundant_content_length_is_accepted() {
+    let (listener, _model) = start(&EdgeLimits::default());
+    for (key, rest) in
+        [("a", "content-length: 2\r\nconnection: close\r\n\r\nok"), ("b", "transfer-encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n")]
+    {
+        let request = format!("PUT /v1/kv/data/{key} HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n{rest}");
+        let response = exchange(listener.address(), request.as_bytes()).await;
+        assert!(response.starts_with("HTTP/1.1 204") && response.contains("connection: close"), "{response}");
+        assert!(exchange(listener.address(), get(key, true).as_bytes()).await.ends_with("\r\n\r\nok"));
+    }
+}
+
+#[tokio::test]
+async fn a_value_and_a_batch_get_100_continue_and_keep_their_connection() {
+    let (listener, _model) = start(&EdgeLimits::default());
+    let mut stream = TcpStream::connect(listener.address()).await.unwrap();
+    let batch = r#"{"op":"get","ns":"data","key":"a"}"#;
+    for (line, body, end) in [("PUT /v1/kv/data/a", "one", "\r\n\r\n"), ("POST /v1/batch", batch, "\r\n0\r\n\r\n")] {
+        let head = format!("{line} HTTP/1.1\r\nhost: x\r\nexpect: 100-continue\r\ncontent-length: {}\r\n\r\n", body.len());
+        stream.write_all(head.as_bytes()).await.unwrap();
+        let mut response = read_until(&mut stream, "\r\n\r\n").await;
+        stream.write_all(body.as_bytes()).await.unwrap();
+        response += &read_until(&mut stream, end).await;
+        assert!(response.starts_with("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 20"), "{response}");
+    }
+    stream.write_all(get("a", true).as_bytes()).await.unwrap();
+    assert!(read_to_end(&mut stream).await.ends_with("one"));
+}
+
+#[tokio::test]
+async fn an_http_1_0_client_keeps_its_connection_on_request_and_gets_no_chunks() {
+    let (listener, _model) = start(&EdgeLimits::default());
+    let request =
+        |line: &str, body: &str| format!("{line} HTTP/1.0\r\nconnection: keep-alive\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    let requests = request("PUT /v1/kv/data/a", "one") + &request("POST /v1/batch", r#"{"op":"get","ns":"data","key":"a"}"#);
+    let response = exchange(listener.address(), requests.as_bytes()).await;
+    let (first, second) = response.split_once("\r\n\r\n").unwrap();
+    assert!(first.starts_with("HTTP/1.0 204") && first.contains("connection: keep-alive"), "{first}");
+    assert!(second.starts_with("HTTP/1.0 200") && second.contains("connection: close\r\n\r\n{") && second.ends_with("}\n"), "{second}");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Compares the fast path with hyper's slow path. Their responses must be identical.
+//! Compares the fast path with the slow path. Their responses must be identical.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -15,7 +15,7 @@ use super::packed_freshness::PackedFreshness;
 use super::weight::{SHARED_BYTES, allocated};
 use super::{Content, Object, OriginId, PurgeEpoch, StoredBody, Tag};
 use crate::details;
-use crate::message::HeaderCase;
+use crate::http1::HeaderCase;
 use crate::route::CacheKey;
 
 /// Bodies up to this size are stored after the headers, in the same allocation.

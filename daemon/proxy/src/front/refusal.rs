@@ -48,7 +48,7 @@ impl FrontRefusal {
                 (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "header_bytes", "the request headers are too large or too many")
             }
             Self::Invalid(InvalidRequest::TargetTooLong) => (StatusCode::URI_TOO_LONG, "header_bytes", "the request target is too long"),
-            Self::Invalid(InvalidRequest::UnknownCoding) => {
+            Self::Invalid(InvalidRequest::UnknownCoding | InvalidRequest::NotChunked) => {
                 (StatusCode::NOT_IMPLEMENTED, "malformed", "the only supported transfer coding is `chunked`")
             }
             Self::Invalid(InvalidRequest::Connect) => (StatusCode::NOT_IMPLEMENTED, "malformed", "CONNECT is not supported"),

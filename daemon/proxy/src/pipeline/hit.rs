@@ -14,7 +14,7 @@ use super::outcome::CacheResult;
 use crate::body::{self, ResponseBody};
 use crate::cache::{AcceptedEncodings, Content, Encoding, PackedObject, StoredBody, header_lines, header_value};
 use crate::front::FastPathBody;
-use crate::message::HeaderCase;
+use crate::http1::HeaderCase;
 use crate::route::{BROWSER_NO_STORE, ClientHeaders, HeaderSink, Policy, RequestHead, Route};
 
 /// What a 304 leaves out, as [`isochrone_freshness::keep_for_not_modified`] does.

@@ -10,7 +10,8 @@ use smallvec::SmallVec;
 
 use super::headers::HeaderKind;
 use crate::front::SimpleRequest;
-use crate::message::{RawTarget, has_connection_auth};
+use crate::http1::RawTarget;
+use crate::message::has_connection_auth;
 
 /// Longer header names mean nothing to the proxy.
 const NAME_BYTES_MAX: usize = 24;

@@ -16,7 +16,7 @@ use super::policy::apply;
 use super::refusal::RouteRefusal;
 use super::{DirectResponse, RoutedRequest, Table, Upgrade};
 use crate::cache::restore_etags;
-use crate::message::RawTarget;
+use crate::http1::RawTarget;
 
 const SURROGATE_CAPABILITY: HeaderName = HeaderName::from_static("surrogate-capability");
 const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");

@@ -4,32 +4,25 @@
 
 use std::future::{poll_fn, ready};
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::header::CONTENT_LENGTH;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, Version};
 use http_body_util::BodyExt;
-use hyper::body::{Body, Frame};
-use isochrone_edge::serving::{Outbox, Transport, Wire, put_date};
+use isochrone_edge::serving::{Transport, Wire, put_date};
 use tokio::sync::oneshot;
 
 use super::interim::InterimQueue;
-use super::upload::UploadPump;
 use super::{LoopExit, read_ahead};
-use crate::body::{BodyError, RequestBody, ResponseBody, empty, whole};
+use crate::body::{RequestBody, ResponseBody, empty, whole};
 use crate::client_info::{ClientInfo, Interim, NoInterim, NotUpgraded, UpgradeEnd};
 use crate::front::refusal::FrontRefusal;
 use crate::front::session::ClientConnection;
 use crate::front::upload::TimedUpload;
-use crate::http1::{BodyEncoder, Framing, HeadWriter, InvalidRequest, RequestHead, has_token, parse_length};
+use crate::http1::{BodyWriter, Framing, HeadWriter, InvalidRequest, RequestHead, UploadPump, has_token, response_framing};
 use crate::upstream::Io;
-
-/// No more of a response body is read while this much waits for the client. It bounds what a slow client costs.
-const UNSENT_BYTES_MAX: usize = 48 << 10;
 
 /// A request whose response is being prepared.
 pub(super) struct Exchange {
@@ -61,7 +54,7 @@ impl Exchange {
     ) -> Result<(Self, usize), InvalidRequest> {
         let mut request = head.to_request()?;
         let is_http11 = head.version == Version::HTTP_11;
-        let (body, upload, body_bytes) = request_body(head, &input[head.bytes.len()..], session);
+        let (body, upload, body_bytes) = request_body(head, input, session);
         session.add_connection_state(head.known.has_connection_auth, request.extensions_mut());
         let protocol = head.known.upgrade.filter(|_| is_http11).and_then(|protocol| HeaderValue::from_bytes(protocol).ok());
         let upgrade = protocol.map(|protocol| {
@@ -117,12 +110,7 @@ impl Exchange {
             self.keep_alive &= Box::pin(upload.settle(wire, response.status())).await;
         }
         let framing = self.write_head(&response, session, wire.parts().1.room());
-        let mut writer = BodyWriter {
-            body: response.into_body(),
-            encoder: BodyEncoder::new(framing),
-            sends_trailers: self.accepts_trailers,
-            is_blocked: false,
-        };
+        let mut writer = BodyWriter::new(response.into_body(), framing, self.accepts_trailers);
         let is_complete = poll_fn(|cx| {
             self.drive_upload(wire, cx);
             writer.poll_write(wire, cx)
@@ -174,7 +162,7 @@ impl Exchange {
 
     /// Writes the status line and headers, decides whether the connection is kept, and returns the framing of the body.
     fn write_head(&mut self, response: &Response<ResponseBody>, session: &ClientConnection, out: &mut Vec<u8>) -> Framing {
-        let (announced, framing) = self.framing(response);
+        let (announced, framing) = response_framing(response, self.version, self.is_head);
         let alt_svc = session.alt_svc();
         let mut writer = HeadWriter::response(out, self.version, response.status(), response.extensions());
         let (mut has_date, mut has_connection, mut has_upgrade) = (false, false, false);
@@ -209,87 +197,20 @@ impl Exchange {
         writer.finish(announced);
         framing
     }
-
-    /// The framing that the headers announce, and the one that the body has. They differ for a response without a body (RFC 9112 section 6.3).
-    fn framing(&self, response: &Response<ResponseBody>) -> (Option<Framing>, Framing) {
-        let declared = || parse_length(response.headers().get(CONTENT_LENGTH)?.as_bytes());
-        let known = if response.body().is_end_stream() { Some(0) } else { response.body().size_hint().exact() };
-        match response.status() {
-            StatusCode::SWITCHING_PROTOCOLS | StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED => (None, Framing::Length(0)),
-            _ if self.is_head => (declared().or(known.filter(|length| *length > 0)).map(Framing::Length), Framing::Length(0)),
-            _ => {
-                let unknown = if self.version == Version::HTTP_11 { Framing::Chunked } else { Framing::UntilClose };
-                let framing = known.or_else(declared).map_or(unknown, Framing::Length);
-                (Some(framing), framing)
-            }
-        }
-    }
 }
 
-/// The request's body, its pump if it streams, and how many bytes of `buffered` it has consumed.
-fn request_body(head: &RequestHead<'_>, buffered: &[u8], session: &ClientConnection) -> (RequestBody, Option<Box<UploadPump>>, usize) {
-    let complete = match head.framing() {
-        Framing::Length(0) => return (empty(), None, 0),
-        Framing::Length(length) => usize::try_from(length).ok().and_then(|length| buffered.get(..length)),
-        _ => None,
-    };
-    if let Some(complete) = complete {
-        return (whole(Bytes::copy_from_slice(complete)), None, complete.len());
+/// The request's body, its pump if it streams, and how many bytes after the head it has consumed.
+fn request_body(head: &RequestHead<'_>, input: &[u8], session: &ClientConnection) -> (RequestBody, Option<Box<UploadPump>>, usize) {
+    match head.buffered_body(input) {
+        Some([]) => (empty(), None, 0),
+        Some(complete) => (whole(Bytes::copy_from_slice(complete)), None, complete.len()),
+        None => {
+            let (pump, body) = UploadPump::new(head);
+            (TimedUpload::new(body, session.front.limits.body_idle).boxed_unsync(), Some(Box::new(pump)), 0)
+        }
     }
-    let (pump, body) = UploadPump::new(head.framing(), head.known.expects_continue && head.version == Version::HTTP_11);
-    (TimedUpload::new(body, session.front.limits.body_idle).boxed_unsync(), Some(Box::new(pump)), 0)
 }
 
 fn says_close(headers: &HeaderMap) -> bool {
     headers.get_all(http::header::CONNECTION).iter().any(|line| has_token(line.as_bytes(), "close"))
-}
-
-/// Moves a response body into the outbox, no faster than the client reads.
-struct BodyWriter {
-    body: ResponseBody,
-    encoder: BodyEncoder,
-    sends_trailers: bool,
-    /// A flush has started and not finished. Adding to the outbox meanwhile would let its buffer grow without a bound.
-    is_blocked: bool,
-}
-
-impl BodyWriter {
-    /// Ready with false if the body failed or did not match its length. The last bytes are left in the outbox.
-    fn poll_write<T: Transport>(&mut self, wire: &mut Wire<'_, T>, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
-        while !self.encoder.is_done() {
-            if self.is_blocked || wire.unsent_bytes() >= UNSENT_BYTES_MAX {
-                self.is_blocked = true;
-                ready!(wire.poll_flush(cx))?;
-                self.is_blocked = false;
-            }
-            let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
-                self.is_blocked = wire.poll_flush(cx)?.is_pending();
-                return Poll::Pending;
-            };
-            if !self.encode(frame, wire.parts().1) {
-                return Poll::Ready(Ok(false));
-            }
-        }
-        Poll::Ready(Ok(true))
-    }
-
-    fn encode(&mut self, frame: Option<Result<Frame<Bytes>, BodyError>>, outbox: &mut Outbox) -> bool {
-        let trailers = match frame.map(|frame| frame.map(Frame::into_data)) {
-            Some(Err(_)) => return false,
-            Some(Ok(Ok(data))) if data.is_empty() => return true,
-            Some(Ok(Ok(data))) => {
-                if self.encoder.begin_data(data.len(), outbox.room()).is_err() {
-                    return false;
-                }
-                outbox.push(data);
-                if let end @ [_, ..] = self.encoder.end_data() {
-                    outbox.room().extend_from_slice(end);
-                }
-                return true;
-            }
-            Some(Ok(Err(frame))) => frame.into_trailers().ok().filter(|_| self.sends_trailers),
-            None => None,
-        };
-        self.encoder.finish(trailers.as_ref(), outbox.room()).is_ok()
-    }
 }

@@ -6,17 +6,14 @@
 mod exchange;
 mod hit;
 mod interim;
-mod upload;
 
-use std::future::Future;
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use isochrone_edge::serving::{Activity, ConnectionDriver, End, Guard, Left, Transport, Watched, Wire, last_word};
+use isochrone_edge::serving::{End, Guard, Left, Transport, Watched, Wire, last_word};
 use tokio::sync::oneshot;
 
 use self::exchange::Exchange;
@@ -25,7 +22,7 @@ use self::interim::InterimQueue;
 use super::refusal::FrontRefusal;
 use super::session::ClientConnection;
 use super::tunnel;
-use crate::http1::{header_slots, parse_request};
+use crate::http1::{GuardedLoop, header_slots, parse_request};
 use crate::upstream::Io;
 
 /// Why the loop ended.
@@ -47,7 +44,7 @@ pub(super) async fn serve<T: Transport>(mut io: Watched<T>, session: &ClientConn
         let wire = Wire::new(&mut io, &session.activity, session.front.limits.head_bytes);
         let mut connection = ConnectionLoop { wire, session, interims: None, should_close: &should_close };
         let run = pin!(connection.run());
-        guard.watch(pin!(GuardedLoop { run, activity: &session.activity, was_working: false, should_close: &should_close })).await
+        guard.watch(pin!(GuardedLoop::new(run, &session.activity, &should_close))).await
     };
     let refusal = match end {
         End::Done(Ok(LoopExit::Close)) => return guard.linger(io).await,
@@ -67,35 +64,6 @@ pub(super) async fn serve<T: Transport>(mut io: Watched<T>, session: &ClientConn
     };
     last_word(&mut io, &refusal.bytes((session.front.wall)())).await;
     guard.linger(io).await;
-}
-
-/// The loop as the [`Guard`] sees it.
-struct GuardedLoop<'a, F> {
-    run: F,
-    activity: &'a Activity,
-    was_working: bool,
-    should_close: &'a AtomicBool,
-}
-
-impl<F: Future + Unpin> Future for GuardedLoop<'_, F> {
-    type Output = F::Output;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        Pin::new(&mut self.run).poll(cx)
-    }
-}
-
-impl<F: Future + Unpin> ConnectionDriver for GuardedLoop<'_, F> {
-    const IS_HTTP1: bool = true;
-
-    /// The guard calls this every `drain_idle` while the listener drains. A response that started before the drain did not say
-    /// `Connection: close`, so its client gets one more interval to send a request that may be on its way.
-    fn finish(mut self: Pin<&mut Self>) {
-        let is_working = self.activity.is_working();
-        if !std::mem::replace(&mut self.was_working, is_working) && !is_working {
-            self.should_close.store(true, Ordering::Relaxed);
-        }
-    }
 }
 
 /// What the loop does after it has served all hits in the buffer.

@@ -20,7 +20,7 @@ use super::{EsiRequest, Template};
 use crate::body::{self, ResponseBody};
 use crate::cache::Reservation;
 use crate::client_info::{ClientInfo, NoInterim};
-use crate::message::HeaderCase;
+use crate::http1::HeaderCase;
 use crate::pipeline::auth::SignedPage;
 use crate::pipeline::context::is_condition_or_range;
 use crate::pipeline::phases::{Requester, Unassembled};

@@ -11,13 +11,13 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::StatusCode;
+use http::{StatusCode, Version};
 use hyper::body::{Body, Frame, SizeHint};
-use isochrone_edge::serving::{Transport, Wire};
 use isochrone_ident::lock;
 use tokio::time::timeout;
 
-use crate::http1::{BodyDecoder, Decoded, Framing, InvalidBody};
+use super::{BodyDecoder, Decoded, InvalidBody, RequestHead, Wire};
+use crate::transport::Transport;
 
 /// How much is read from the socket at a time.
 const READ_BYTES: usize = 32 << 10;
@@ -54,7 +54,7 @@ enum UploadState {
 }
 
 /// The connection's side of an upload.
-pub(super) struct UploadPump {
+pub struct UploadPump {
     channel: Arc<Mutex<UploadChannel>>,
     decoder: BodyDecoder,
     state: UploadState,
@@ -63,27 +63,50 @@ pub(super) struct UploadPump {
 }
 
 /// The request's side of an upload.
-pub(super) struct UploadBody {
+pub struct UploadBody {
     channel: Arc<Mutex<UploadChannel>>,
     remaining: Option<u64>,
 }
 
 impl UploadPump {
-    pub(super) fn new(framing: Framing, expects_continue: bool) -> (Self, UploadBody) {
-        let (channel, decoder) = (Arc::<Mutex<UploadChannel>>::default(), BodyDecoder::for_request(framing));
+    /// Both sides of the body that follows `head`.
+    #[must_use]
+    pub fn new(head: &RequestHead<'_>) -> (Self, UploadBody) {
+        let channel = Arc::<Mutex<UploadChannel>>::default();
+        let decoder = BodyDecoder::for_request(head.framing());
+        let expects_continue = head.known.expects_continue && head.version == Version::HTTP_11;
         let body = UploadBody { channel: Arc::clone(&channel), remaining: decoder.remaining() };
         let state = if expects_continue { UploadState::Expecting } else { UploadState::Reading };
         (Self { channel, decoder, state, is_discarding: false, discarded_bytes: 0 }, body)
     }
 
+    /// Whether the connection's input no longer belongs to this body.
+    pub(crate) fn has_ended(&self) -> bool {
+        matches!(self.state, UploadState::Complete | UploadState::Failed)
+    }
+
+    /// Lets the client send a body that is still held but has not been polled, for a response that starts before it is read.
+    pub(crate) fn accept<T: Transport>(&mut self, wire: &mut Wire<'_, T>) {
+        if !lock(&self.channel).is_dropped {
+            self.send_continue(wire);
+        }
+    }
+
+    fn send_continue<T: Transport>(&mut self, wire: &mut Wire<'_, T>) {
+        if self.state == UploadState::Expecting {
+            self.state = UploadState::Reading;
+            wire.parts().1.room().extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
+        }
+    }
+
     /// Makes all progress that is possible now, and arranges a wake-up for more. It may add `100 Continue` to the outbox.
-    pub(super) fn drive<T: Transport>(&mut self, wire: &mut Wire<'_, T>, cx: &mut Context<'_>) {
+    pub fn drive<T: Transport>(&mut self, wire: &mut Wire<'_, T>, cx: &mut Context<'_>) {
         while self.poll_step(wire, cx).is_ready() {}
     }
 
     /// Called when the response is ready, before its headers are written. Returns whether the connection can carry another request; if not,
     /// the response must say so (RFC 9112 section 9.6).
-    pub(super) async fn settle<T: Transport>(&mut self, wire: &mut Wire<'_, T>, status: StatusCode) -> bool {
+    pub async fn settle<T: Transport>(&mut self, wire: &mut Wire<'_, T>, status: StatusCode) -> bool {
         if self.state == UploadState::Expecting {
             // The client may now send the body or not, so the next bytes could be either the body or a request.
             self.state = UploadState::Reading;
@@ -107,7 +130,7 @@ impl UploadPump {
 
     /// Reads the rest of the body, as long as it never pauses for `idle`. Returns whether the end was reached. If the connection is about to
     /// close, it only continues while the request's side wants the body.
-    pub(super) async fn finish<T: Transport>(&mut self, wire: &mut Wire<'_, T>, is_closing: bool, idle: Duration) -> bool {
+    pub async fn finish<T: Transport>(&mut self, wire: &mut Wire<'_, T>, is_closing: bool, idle: Duration) -> bool {
         while self.state == UploadState::Reading && !(is_closing && self.is_discarding) {
             let step = poll_fn(|cx| match self.poll_step(wire, cx) {
                 Poll::Pending if is_closing && self.is_discarding => Poll::Ready(()),
@@ -122,7 +145,7 @@ impl UploadPump {
 
     /// Passes on or discards one piece. Stays pending once the body has ended.
     fn poll_step<T: Transport>(&mut self, wire: &mut Wire<'_, T>, cx: &mut Context<'_>) -> Poll<()> {
-        if matches!(self.state, UploadState::Complete | UploadState::Failed) {
+        if self.has_ended() {
             return Poll::Pending;
         }
         {
@@ -133,10 +156,7 @@ impl UploadPump {
                 return Poll::Pending;
             }
         }
-        if self.state == UploadState::Expecting {
-            self.state = UploadState::Reading;
-            wire.parts().1.room().extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
-        }
+        self.send_continue(wire);
         let mut data = Vec::new();
         let last = loop {
             match self.decode_buffered(wire, &mut data) {

@@ -11,8 +11,7 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
 use super::copied_head::CopiedHead;
 use super::header_name::header_name;
-use super::{Framing, HEADERS_MAX, has_token, parse_length};
-use crate::message::{RawTarget, is_connection_auth_scheme};
+use super::{Framing, HEADERS_MAX, has_token, members, parse_length};
 
 /// Spare capacity in the header map for what the proxy adds, such as `Via` and `X-Forwarded-For`.
 const ADDED_HEADERS: usize = 6;
@@ -23,6 +22,11 @@ const URI_BYTES_MAX: usize = u16::MAX as usize - 1;
 
 const NOT_HTTP1: InvalidRequest = InvalidRequest::Malformed("the request line or a header is not valid HTTP/1.1");
 const INVALID_TARGET: InvalidRequest = InvalidRequest::Malformed("the request target is not a valid URI");
+
+/// The request target as the client sent it. Present only if it has bytes that [`http::Uri`] refuses, such as `<` or Latin-1; the request's
+/// URI then has those bytes percent-encoded.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RawTarget(pub Bytes);
 
 /// Stack space for the headers of one request.
 pub type HeaderSlots<'a> = [MaybeUninit<Header<'a>>; HEADERS_MAX];
@@ -58,6 +62,8 @@ pub enum InvalidRequest {
     TargetTooLong,
     /// A transfer coding other than one `chunked`.
     UnknownCoding,
+    /// The last transfer coding is not `chunked`, so the body has no end (RFC 9112 section 6.3).
+    NotChunked,
     /// The method is CONNECT.
     Connect,
 }
@@ -104,7 +110,7 @@ pub struct KnownHeaders<'a> {
     pub has_authorization: bool,
     /// `Authorization` with NTLM or Negotiate.
     pub has_connection_auth: bool,
-    /// A header that a [`SimpleRequest`](crate::front::SimpleRequest) may not have.
+    /// A header that rules out the proxy's fast path.
     pub needs_slow_path: bool,
     content_length: Option<u64>,
     is_chunked: bool,
@@ -117,6 +123,24 @@ pub struct KnownHeaders<'a> {
 /// # Errors
 /// [`InvalidRequest`] if the request must be refused.
 pub fn parse_request<'h, 'b: 'h>(
+    bytes: &'b [u8],
+    slots: &'h mut HeaderSlots<'b>,
+    limits: &RequestLimits,
+) -> Result<Option<RequestHead<'h>>, InvalidRequest> {
+    parse_request_as(Recipient::Proxy, bytes, slots, limits)
+}
+
+/// The role of a server in the path of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Recipient {
+    /// It forwards the request.
+    Proxy,
+    /// It is the last parser, and so accepts a `Content-Length` that is padded, repeated or overridden by `chunked` (RFC 9112 section 6.3).
+    Origin,
+}
+
+pub(crate) fn parse_request_as<'h, 'b: 'h>(
+    recipient: Recipient,
     bytes: &'b [u8],
     slots: &'h mut HeaderSlots<'b>,
     limits: &RequestLimits,
@@ -139,7 +163,7 @@ pub fn parse_request<'h, 'b: 'h>(
     match head {
         Ok(Some(mut head)) => {
             head.check_size(limits)?;
-            head.check_meaning()?;
+            head.check_meaning(recipient)?;
             Ok(Some(head))
         }
         Ok(None) if bytes.len() <= limits.head_bytes => Ok(None),
@@ -186,6 +210,18 @@ impl RequestHead<'_> {
         if self.known.is_chunked { Framing::Chunked } else { Framing::Length(self.known.content_length.unwrap_or(0)) }
     }
 
+    /// Whether the request has a `Content-Length` beside `chunked`. It must then be the last on its connection.
+    pub(crate) fn has_overridden_length(&self) -> bool {
+        self.known.is_chunked && self.known.content_length.is_some()
+    }
+
+    /// The body, if it has a length and all of it is in `input`, which starts with this head.
+    #[must_use]
+    pub fn buffered_body<'i>(&self, input: &'i [u8]) -> Option<&'i [u8]> {
+        let Framing::Length(length) = self.framing() else { return None };
+        input[self.bytes.len()..].get(..usize::try_from(length).ok()?)
+    }
+
     /// Whether the client wants to keep the connection (RFC 9112 section 9.3).
     #[must_use]
     pub fn keep_alive(&self) -> bool {
@@ -197,7 +233,15 @@ impl RequestHead<'_> {
     /// # Errors
     /// [`InvalidRequest`] if the target is not a URI, even with the usual raw characters encoded.
     pub fn to_request(&self) -> Result<Request<()>, InvalidRequest> {
-        let copy = CopiedHead::new(self.bytes, &self.headers);
+        self.request_from(CopiedHead::new(self.bytes, &self.headers))
+    }
+
+    /// The same without the header case, which saves two allocations.
+    pub(crate) fn to_request_without_case(&self) -> Result<Request<()>, InvalidRequest> {
+        self.request_from(CopiedHead::new(self.bytes, &[]))
+    }
+
+    fn request_from(&self, copy: CopiedHead<'_>) -> Result<Request<()>, InvalidRequest> {
         let mut request = Request::new(());
         *request.method_mut() = Method::from_bytes(self.method.as_bytes()).map_err(|_| NOT_HTTP1)?;
         *request.version_mut() = self.version;
@@ -232,7 +276,7 @@ impl RequestHead<'_> {
         Ok(())
     }
 
-    fn check_meaning(&mut self) -> Result<(), InvalidRequest> {
+    fn check_meaning(&mut self, recipient: Recipient) -> Result<(), InvalidRequest> {
         if self.method == "CONNECT" {
             return Err(InvalidRequest::Connect);
         }
@@ -240,12 +284,13 @@ impl RequestHead<'_> {
             return Err(InvalidRequest::Fragment);
         }
         for header in &*self.headers {
-            self.known.add(header)?;
+            self.known.add(header, recipient)?;
         }
-        let (known, is_http11) = (&self.known, self.version == Version::HTTP_11);
+        let known = &self.known;
+        let is_http11 = self.version == Version::HTTP_11;
         if is_http11 && known.host.is_none() {
             Err(InvalidRequest::HOST_COUNT)
-        } else if known.is_chunked && known.content_length.is_some() {
+        } else if self.has_overridden_length() && recipient == Recipient::Proxy {
             Err(InvalidRequest::Malformed("a request must not have both `Content-Length` and `Transfer-Encoding`"))
         } else if known.is_chunked && !is_http11 {
             Err(InvalidRequest::Malformed("HTTP/1.0 has no transfer codings"))
@@ -256,11 +301,12 @@ impl RequestHead<'_> {
 }
 
 impl InvalidRequest {
-    pub(crate) const HOST_COUNT: Self = Self::Malformed("a request must have exactly one `Host` header");
+    /// `Host` is missing or repeated.
+    pub const HOST_COUNT: Self = Self::Malformed("a request must have exactly one `Host` header");
 }
 
 impl<'a> KnownHeaders<'a> {
-    fn add(&mut self, header: &Header<'a>) -> Result<(), InvalidRequest> {
+    fn add(&mut self, header: &Header<'a>, recipient: Recipient) -> Result<(), InvalidRequest> {
         let is = |name: &str| header.name.eq_ignore_ascii_case(name);
         let value = header.value;
         match header.name.len() {
@@ -288,22 +334,29 @@ impl<'a> KnownHeaders<'a> {
                 self.has_authorization = true;
                 self.needs_slow_path |= self.has_connection_auth;
             }
-            14 if is("content-length") => {
-                let length = parse_length(value).ok_or(InvalidRequest::Malformed("`Content-Length` is not a number"))?;
-                if self.content_length.replace(length).is_some() {
-                    return Err(InvalidRequest::Malformed("a request must not have more than one `Content-Length`"));
-                }
-            }
+            14 if is("content-length") => self.add_length(value, recipient)?,
             15 if is("accept-encoding") => self.needs_slow_path |= self.accept_encoding.replace(value).is_some(),
             17 if is("transfer-encoding") => {
                 let was_chunked = std::mem::replace(&mut self.is_chunked, true);
                 if was_chunked || !value.eq_ignore_ascii_case(b"chunked") {
-                    return Err(InvalidRequest::UnknownCoding);
+                    let has_end = members(value).last().is_some_and(|coding| coding.eq_ignore_ascii_case(b"chunked"));
+                    return Err(if has_end { InvalidRequest::UnknownCoding } else { InvalidRequest::NotChunked });
                 }
             }
             17 if is("if-modified-since") => self.needs_slow_path |= self.if_modified_since.replace(value).is_some(),
             19 if is("if-unmodified-since") => self.needs_slow_path = true,
             _ => {}
+        }
+        Ok(())
+    }
+
+    fn add_length(&mut self, mut digits: &[u8], recipient: Recipient) -> Result<(), InvalidRequest> {
+        while recipient == Recipient::Origin && matches!(digits, [b'0', _, ..]) {
+            digits = &digits[1..];
+        }
+        let length = parse_length(digits).ok_or(InvalidRequest::Malformed("`Content-Length` is not a number"))?;
+        if self.content_length.replace(length).is_some_and(|first| first != length || recipient == Recipient::Proxy) {
+            return Err(InvalidRequest::Malformed("a request must not have more than one `Content-Length`"));
         }
         Ok(())
     }
@@ -325,4 +378,11 @@ fn origin_form(target: &[u8]) -> Option<&[u8]> {
     let authority = &target[target.windows(3).position(|three| three == b"://")? + 3..];
     let rest = &authority[authority.iter().position(|byte| matches!(byte, b'/' | b'?'))?..];
     rest.starts_with(b"/").then_some(rest)
+}
+
+/// Whether an `Authorization` value uses a scheme that authenticates the connection instead of the request (RFC 4559).
+#[must_use]
+pub fn is_connection_auth_scheme(authorization: &[u8]) -> bool {
+    let starts_with = |scheme: &str| authorization.get(..scheme.len()).is_some_and(|start| start.eq_ignore_ascii_case(scheme.as_bytes()));
+    ["ntlm", "negotiate", "kerberos", "nego2"].into_iter().any(starts_with)
 }

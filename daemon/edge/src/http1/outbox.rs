@@ -1,4 +1,4 @@
-//! The output queue of a connection, and the serialization of HTTP/1.1 responses (RFC 9112).
+//! The output queue of a connection, and the pieces of a response that a fast path writes without a header map.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::{Buf, BufMut, Bytes};
-use http::header::{ALT_SVC, CONNECTION, CONTENT_LENGTH, DATE, TRANSFER_ENCODING};
-use http::{HeaderMap, HeaderValue, StatusCode};
+use http::header::ALT_SVC;
+use http::{HeaderValue, StatusCode};
 use isochrone_ident::WallMicros;
 
 use crate::headers::put_decimal;
@@ -140,13 +140,6 @@ impl Outbox {
         self.pieces.push_back(piece);
     }
 
-    /// Adds a chunk of a body of unknown length (RFC 9112 section 7.1). An empty chunk ends the body.
-    pub(super) fn push_chunk(&mut self, bytes: Bytes) {
-        self.room().put_slice(format!("{:x}\r\n", bytes.len()).as_bytes());
-        self.push(bytes);
-        self.room().put_slice(b"\r\n");
-    }
-
     /// The data for the next write. The outbox must not be empty.
     pub(super) fn next(&self) -> NextSend<'_> {
         if let Some(OutboxPiece::File(file, sent)) = self.pieces.front() {
@@ -181,11 +174,15 @@ impl Outbox {
 
 /// Starts a response: writes its status line, `Date` and, if given, `Alt-Svc`.
 pub fn begin(out: &mut Vec<u8>, status: StatusCode, now: WallMicros, alt_svc: Option<&HeaderValue>) {
-    out.put_slice(b"HTTP/1.1 ");
-    out.put_slice(status.as_str().as_bytes());
-    out.put_u8(b' ');
-    out.put_slice(status.canonical_reason().unwrap_or("").as_bytes());
-    out.put_slice(b"\r\n");
+    if status == StatusCode::OK {
+        out.put_slice(b"HTTP/1.1 200 OK\r\n");
+    } else {
+        out.put_slice(b"HTTP/1.1 ");
+        out.put_slice(status.as_str().as_bytes());
+        out.put_u8(b' ');
+        out.put_slice(status.canonical_reason().unwrap_or("").as_bytes());
+        out.put_slice(b"\r\n");
+    }
     put_date(out, now);
     if let Some(value) = alt_svc {
         put_field(out, ALT_SVC.as_str(), value.as_bytes());
@@ -200,7 +197,7 @@ pub fn put_date(out: &mut Vec<u8>, now: WallMicros) {
         if *second != seconds || text.is_empty() {
             (*second, *text) = (seconds, httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(seconds)));
         }
-        put_field(out, DATE.as_str(), text.as_bytes());
+        put_field(out, "date", text.as_bytes());
     });
 }
 
@@ -220,56 +217,12 @@ pub(crate) fn end_with_length(out: &mut Vec<u8>, length: usize) {
     out.put_slice(b"\r\n\r\n");
 }
 
-/// How a response body is delimited (RFC 9112 section 6).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum BodyFraming {
-    /// There is no body, whatever the headers say.
-    None,
-    Length(usize),
-    Chunks,
-}
-
-/// Writes a response's headers, including its framing header and the blank line.
-pub(super) fn put_headers(out: &mut Vec<u8>, headers: &HeaderMap, framing: BodyFraming, is_last: bool) {
-    let is_ours =
-        |name: &http::HeaderName| *name == DATE || *name == TRANSFER_ENCODING || (*name == CONTENT_LENGTH && framing != BodyFraming::None);
-    headers.iter().filter(|(name, _)| !is_ours(name)).for_each(|(name, value)| put_field(out, name.as_str(), value.as_bytes()));
-    if is_last && !headers.contains_key(CONNECTION) {
-        put_field(out, CONNECTION.as_str(), b"close");
-    }
-    match framing {
-        BodyFraming::None => out.put_slice(b"\r\n"),
-        BodyFraming::Length(length) => end_with_length(out, length),
-        BodyFraming::Chunks => out.put_slice(b"transfer-encoding: chunked\r\n\r\n"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::Write;
     use std::os::unix::fs::FileExt;
 
     use super::*;
-
-    const NOW: WallMicros = WallMicros(784_111_777_000_000);
-
-    fn head(status: StatusCode, framing: BodyFraming, is_last: bool) -> String {
-        let headers = HeaderMap::from_iter([(CONTENT_LENGTH, HeaderValue::from_static("7"))]);
-        let mut out = Vec::new();
-        begin(&mut out, status, NOW, None);
-        put_headers(&mut out, &headers, framing, is_last);
-        String::from_utf8(out).expect("text")
-    }
-
-    #[test]
-    fn a_response_has_exactly_one_framing_header() {
-        let date = "date: Sun, 06 Nov 1994 08:49:37 GMT\r\n";
-        assert_eq!(head(StatusCode::OK, BodyFraming::Length(3), false), format!("HTTP/1.1 200 OK\r\n{date}content-length: 3\r\n\r\n"));
-        let chunked = format!("HTTP/1.1 201 Created\r\n{date}connection: close\r\ntransfer-encoding: chunked\r\n\r\n");
-        assert_eq!(head(StatusCode::CREATED, BodyFraming::Chunks, true), chunked);
-        let of_head = format!("HTTP/1.1 200 OK\r\n{date}content-length: 7\r\n\r\n");
-        assert_eq!(head(StatusCode::OK, BodyFraming::None, false), of_head, "a HEAD response keeps the length of the GET response");
-    }
 
     #[test]
     fn partial_writes_send_everything_in_order() {
@@ -303,12 +256,5 @@ mod tests {
         }
         assert!(sent == expected);
         assert_eq!(outbox.tail.capacity(), 0, "the buffer was returned to the pool");
-    }
-
-    #[test]
-    fn a_chunk_has_its_length_before_it_and_an_empty_one_ends_the_body() {
-        let mut outbox = Outbox::default();
-        [&b"0123456789abcdef"[..], b""].into_iter().for_each(|part| outbox.push_chunk(Bytes::from_static(part)));
-        assert_eq!(&outbox.tail[..], b"10\r\n0123456789abcdef\r\n0\r\n\r\n");
     }
 }

@@ -114,7 +114,10 @@ fn unfold(value: &[u8]) -> Result<HeaderValue, InvalidResponse> {
 /// `Content-Length` that is a single number and agrees with the framing.
 ///
 /// The flag is false if the upstream may have meant another framing. Stray bytes could then follow, so the connection must not be reused.
-pub(crate) fn clean_framing(method: &Method, status: StatusCode, headers: &mut HeaderMap) -> Result<(Framing, bool), InvalidResponse> {
+///
+/// # Errors
+/// [`InvalidResponse`] if the end of the body cannot be found.
+pub fn clean_framing(method: &Method, status: StatusCode, headers: &mut HeaderMap) -> Result<(Framing, bool), InvalidResponse> {
     let has_coding = headers.contains_key(TRANSFER_ENCODING);
     let coded = if has_coding { transfer_framing(headers) } else { Ok(None) };
     if has_coding {

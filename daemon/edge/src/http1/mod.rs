@@ -1,4 +1,4 @@
-//! The HTTP/1.1 codec (RFC 9112), used towards clients and towards upstreams. It works on byte slices and does no I/O.
+//! HTTP/1.1 (RFC 9112) for the APIs, the proxy's clients and its upstreams. The codec works on byte slices and does no I/O.
 //!
 //! | direction | headers | body |
 //! |---|---|---|
@@ -9,22 +9,41 @@
 //! Requests are parsed strictly, because two parsers that disagree on where a request ends allow request smuggling. Responses are parsed as
 //! leniently as browsers do, and cleaned. Everything that is sent is framed again, so no peer sees another peer's framing.
 //!
+//! A server's connection loop adds a [`Wire`] for its buffers, an [`UploadPump`] and a [`BodyWriter`] for bodies that stream, and a
+//! [`GuardedLoop`] for timeouts and shutdown.
+//!
 //! hyper is not used because it cannot hand over the case of header names, and refuses targets that nginx and Varnish accept.
 
+mod body_writer;
 mod copied_head;
 mod decoder;
 mod encoder;
+mod guarded_loop;
+mod header_case;
 mod header_name;
+mod outbox;
 mod request;
 mod response;
 #[cfg(test)]
 mod tests;
+mod upload;
+mod wire;
 
+pub use body_writer::{BodyWriter, response_framing};
 pub use decoder::{BodyDecoder, Decoded, InvalidBody};
-pub(crate) use encoder::{BodyEncoder, HeadWriter};
-pub use request::{HeaderSlots, InvalidRequest, KnownHeaders, RequestHead, RequestLimits, header_slots, parse_request};
-pub(crate) use response::clean_framing;
-pub use response::{InvalidResponse, ResponseHead, parse_response};
+pub use encoder::{BodyEncoder, HeadWriter, LengthMismatch};
+pub use guarded_loop::GuardedLoop;
+pub use header_case::HeaderCase;
+pub(crate) use outbox::end_with_length;
+pub use outbox::{Content, Outbox, begin, put_date, put_field};
+pub use request::{
+    HeaderSlots, InvalidRequest, KnownHeaders, RawTarget, RequestHead, RequestLimits, header_slots, is_connection_auth_scheme,
+    parse_request,
+};
+pub(crate) use request::{Recipient, parse_request_as};
+pub use response::{InvalidResponse, ResponseHead, clean_framing, parse_response};
+pub use upload::{UploadBody, UploadPump};
+pub use wire::{Left, Wire};
 
 /// The most header lines in one message.
 pub const HEADERS_MAX: usize = 256;
@@ -43,7 +62,8 @@ pub enum Framing {
 }
 
 /// Parses a `Content-Length`: digits only (RFC 9110 section 8.6).
-pub(crate) fn parse_length(digits: &[u8]) -> Option<u64> {
+#[must_use]
+pub fn parse_length(digits: &[u8]) -> Option<u64> {
     let is_number = (1..=19).contains(&digits.len()) && digits.iter().all(u8::is_ascii_digit);
     is_number.then(|| digits.iter().fold(0, |sum, digit| sum * 10 + u64::from(digit - b'0')))
 }
@@ -54,6 +74,7 @@ fn members(value: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Whether a comma-separated header value has this token, in any case.
-pub(crate) fn has_token(value: &[u8], token: &str) -> bool {
+#[must_use]
+pub fn has_token(value: &[u8], token: &str) -> bool {
     members(value).any(|member| member.eq_ignore_ascii_case(token.as_bytes()))
 }

@@ -1,4 +1,4 @@
-//! The input and output buffers of an HTTP/1.1 connection, for servers that parse requests without hyper.
+//! The input and output buffers of an HTTP/1.1 connection.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -18,12 +18,12 @@ const OUTBOX_BYTES_MAX: usize = 256 << 10;
 /// After this many steps without waiting, a connection yields to the others on its thread, however much input it has.
 const STEPS_MAX: u32 = 16;
 
-/// How the fast path ended for a connection.
+/// What is left of a connection that a [`Wire`] gives up.
 #[derive(Debug)]
 pub enum Left {
     /// The client has disconnected, or was sent `Connection: close`.
     Done,
-    /// The slow path must continue with these bytes, which were read ahead.
+    /// The next protocol must continue with these bytes, which were read ahead.
     Rest(Bytes),
 }
 
@@ -97,7 +97,7 @@ impl<'a, T: Transport> Wire<'a, T> {
         }
     }
 
-    /// Returns the unconsumed input, for the slow path to continue with.
+    /// Returns the unconsumed input, for another protocol to continue with.
     pub fn leave(&mut self) -> Left {
         let rest = Bytes::from(std::mem::take(&mut self.input)).slice(std::mem::take(&mut self.consumed)..);
         // An idle connection that the client has closed is done. A draining one may still get a request.
@@ -151,7 +151,7 @@ impl<'a, T: Transport> Wire<'a, T> {
     }
 
     /// Reads more input. 0: the client has closed its side.
-    pub(super) fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+    pub(crate) fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         self.poll_fill(cx, BUFFER_BYTES / 2)
     }
 

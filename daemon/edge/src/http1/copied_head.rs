@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::Extensions;
 use httparse::Header;
 
-use crate::message::HeaderCase;
+use super::HeaderCase;
 
 /// The copy, followed in the same allocation by the header names for [`HeaderCase`].
 pub(super) struct CopiedHead<'a> {
