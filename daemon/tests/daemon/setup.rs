@@ -1,13 +1,14 @@
 //! M15. Real daemons on loopback that are set up with `init`, `join` and `join-token` only.
 
+use std::fmt;
 use std::fs::{self, File};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use isochrone_test_origin::free_address;
+use isochrone_test_origin::{free_address, until_within};
 use serde_json::Value;
 
 const IP: &str = "127.0.0.1";
@@ -67,11 +68,8 @@ impl Machine {
     }
 
     fn wait_for_log(&self, text: &str) {
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while !self.read("log").contains(text) {
-            assert!(Instant::now() < deadline, "{text:?} is not in:\n{}", self.read("log"));
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let what = fmt::from_fn(|f| write!(f, "{text:?} is in:\n{}", self.read("log")));
+        until_within(&what, Duration::from_secs(60), || self.read("log").contains(text));
     }
 
     fn file_count(&self) -> usize {

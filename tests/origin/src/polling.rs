@@ -1,5 +1,8 @@
 //! Waiting for a condition. Each function panics at its timeout, and names `what` it waited for.
+//!
+//! `what` is formatted only then, so [`std::fmt::from_fn`] can add the last state.
 
+use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 /// The default timeout. It is generous even for a busy machine.
@@ -8,13 +11,13 @@ const INTERVAL: Duration = Duration::from_millis(10);
 
 /// Polls until `holds` returns true, for at most [`SOON`].
 #[track_caller]
-pub fn until(what: &str, holds: impl FnMut() -> bool) {
+pub fn until(what: &(impl Display + ?Sized), holds: impl FnMut() -> bool) {
     until_within(what, SOON, holds);
 }
 
 /// Like [`until`], with another timeout.
 #[track_caller]
-pub fn until_within(what: &str, timeout: Duration, mut holds: impl FnMut() -> bool) {
+pub fn until_within(what: &(impl Display + ?Sized), timeout: Duration, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
         assert!(began.elapsed() < timeout, "timed out after {timeout:?} waiting until: {what}");
@@ -23,7 +26,7 @@ pub fn until_within(what: &str, timeout: Duration, mut holds: impl FnMut() -> bo
 }
 
 /// Like [`until_within`], on tokio's clock.
-pub async fn until_async(what: &str, timeout: Duration, mut holds: impl FnMut() -> bool) {
+pub async fn until_async(what: &(impl Display + ?Sized), timeout: Duration, mut holds: impl FnMut() -> bool) {
     let began = tokio::time::Instant::now();
     while !holds() {
         assert!(began.elapsed() < timeout, "timed out after {timeout:?} waiting until: {what}");

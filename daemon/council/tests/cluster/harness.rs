@@ -1,6 +1,7 @@
 //! Runs a cluster of councils on one thread in virtual time, over an in-memory network with delays, partitions and crashes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use futures_util::future::BoxFuture;
 use isochrone_council::{Command, Council, CouncilOptions, Member, Observations, Role, SlotClass, Wire, WireError};
 use isochrone_ident::{ClusterName, Incarnation, NodeId, Region, StoreId};
 use isochrone_placement::{Capacity, RoundTrips};
+use isochrone_test_origin::until_async;
 use redb::backends::InMemoryBackend;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -282,11 +284,8 @@ impl Cluster {
 
     pub(crate) async fn until(&self, n: u128, holds: impl Fn(&Council) -> bool) {
         let council = self.node(n);
-        let begun = Instant::now();
-        while !holds(&council) {
-            assert!(begun.elapsed() < TIMEOUT, "node {n} did not get there: {:?} {:?}", council.status(), council.state().members.keys());
-            sleep(Duration::from_millis(10)).await;
-        }
+        let what = fmt::from_fn(|f| write!(f, "node {n} gets there from {:?} {:?}", council.status(), council.state().members.keys()));
+        until_async(&what, TIMEOUT, || holds(&council)).await;
     }
 
     /// The leader on which all running nodes other than `except` agree.

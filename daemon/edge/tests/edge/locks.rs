@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isochrone_edge::{Auth, ClientListener, EdgeLimits, LOCKS, ListenerOptions, Refusal, Right};
+use isochrone_test_origin::until_async;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -222,12 +223,7 @@ async fn start_waiting(listener: &ClientListener) -> TcpStream {
 }
 
 async fn until_waiting(model: &Model, count: usize) {
-    let reached = async {
-        while model.locks.waiting("jobs") != count {
-            sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(Duration::from_secs(10), reached).await.unwrap_or_else(|_| panic!("{count} never waited"));
+    until_async(&format!("{count} clients wait"), Duration::from_secs(10), || model.locks.waiting("jobs") == count).await;
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! A listener in front of a few keys in memory.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -14,6 +15,7 @@ use isochrone_edge::{
 };
 use isochrone_ident::{Hlc, Incarnation, Namespace, NodeId, Region, Version, WallMicros};
 use isochrone_proxy::front::{CertificateSource, Certificates};
+use isochrone_test_origin::until_async;
 
 /// A generous timeout for a busy machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
@@ -153,11 +155,8 @@ impl Server {
 
     /// Waits until exactly `count` reads and writes are in flight.
     pub(crate) async fn until_in_flight(&self, count: usize) {
-        let end = tokio::time::Instant::now() + TIMEOUT;
-        while self.keys.in_flight() != count {
-            assert!(tokio::time::Instant::now() < end, "{} are in flight, not {count}", self.keys.in_flight());
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        let what = fmt::from_fn(|f| write!(f, "{count} are in flight, not {}", self.keys.in_flight()));
+        until_async(&what, TIMEOUT, || self.keys.in_flight() == count).await;
     }
 }
 

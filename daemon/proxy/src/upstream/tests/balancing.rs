@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use http::header;
 use isochrone_config::{BalanceSpec, HealthSpec};
+use isochrone_test_origin::{SOON, until_async};
 use tokio::time::sleep;
 
 use super::*;
@@ -94,9 +95,7 @@ async fn health_checks_take_an_upstream_out_and_bring_it_back_slowly() {
     let health = pool.health();
     assert_eq!((health[0].is_up, health[0].reason.as_deref()), (false, Some("GET /health: it responded with 500 Internal Server Error")));
     is_well.store(true, Ordering::Relaxed);
-    while !pool.health()[0].is_up {
-        sleep(Duration::from_millis(100)).await;
-    }
+    until_async("the upstream is up", SOON, || pool.health()[0].is_up).await;
     let before = first.total();
     for _ in 0..200 {
         fetch_text(&pool, get("/")).await;

@@ -6,7 +6,7 @@ use http::header;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use isochrone_config::HealthSpec;
-use isochrone_test_origin::read_request;
+use isochrone_test_origin::{SOON, read_request, until_async};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixSocket, UnixStream};
 use tokio::time::sleep;
@@ -90,15 +90,11 @@ async fn health_checks_name_a_missing_socket_and_find_it_later() {
     let every = Duration::from_millis(100);
     spec.health = Some(HealthSpec { path: "/health".to_owned(), every, timeout: Duration::from_secs(60), down: 1, up: 1 });
     let pool = upstreams.pool(&spec);
-    while pool.health()[0].is_up {
-        sleep(every).await;
-    }
+    until_async("the upstream is down", SOON, || !pool.health()[0].is_up).await;
     let reason = pool.health()[0].reason.clone().unwrap();
     assert!(reason.contains(&path) && reason.contains("No such file"), "{reason}");
     let origin = echo(UnixListener::bind(&path).unwrap());
-    while !pool.health()[0].is_up {
-        sleep(every).await;
-    }
+    until_async("the upstream is up", SOON, || pool.health()[0].is_up).await;
     assert_eq!(origin.last().target, "/health");
 }
 
