@@ -4,16 +4,15 @@
 //!
 //! `--seconds N` sets how long faults are injected, in virtual time; `--trace` prints every event.
 
-#[allow(clippy::unwrap_used, dead_code)] // shared with the tests, which use more of it
-#[path = "../tests/proxy/scripted_origin.rs"]
-mod scripted_origin;
-#[path = "../tests/proxy/simulation/site/mod.rs"]
-mod site;
+#[path = "../tests/rig/mod.rs"]
+mod rig;
+#[path = "../tests/proxy/simulation/workload/mod.rs"]
+mod workload;
 
 use std::process::ExitCode;
 use std::time::Duration;
 
-use site::{EXACT, Plan, run};
+use workload::{EXACT, Plan, run};
 
 /// One in this many seeds runs twice, to check that it is deterministic.
 const TWICE: u64 = 50;
@@ -58,7 +57,7 @@ fn main() -> ExitCode {
             outcome.violations.push("a second run differs".to_owned());
         }
         if !outcome.violations.is_empty() || seeds == 1 {
-            println!("seed {seed}: {outcome}\n    {}\n  again: {}", outcome.violations.join("\n    "), site::again(plan));
+            println!("seed {seed}: {outcome}\n    {}\n  again: {}", outcome.violations.join("\n    "), workload::again(plan));
         }
         failed += u64::from(!outcome.violations.is_empty());
     }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use isochrone_freshness::Stored;
 use isochrone_ident::WallMicros;
@@ -13,9 +14,9 @@ use isochrone_proxy::cache::{AcceptedEncodings, Cache, CacheOptions, Encoding, O
 use isochrone_proxy::route::CacheKey;
 use isochrone_test_origin::Reply;
 use proptest::prelude::*;
-use tokio::runtime::Builder;
 
-use crate::scripted_site::{ClientResponse, Site};
+use crate::rig::memory::{Site, in_virtual_time};
+use crate::rig::{Client, ClientResponse, End};
 
 const NOW: WallMicros = WallMicros(1_000_000_000);
 
@@ -180,8 +181,7 @@ fn a_short_body_without_a_length_is_the_same_for_the_next_client() {
 
 /// Returns whether the second request was a hit.
 fn fetch_twice(response: Arc<[u8]>, request: &str) -> bool {
-    let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
-    runtime.block_on(async {
+    in_virtual_time(1, async {
         let site = Site::new(move |_| Reply::raw(&response));
         let limit = Duration::from_secs(300);
         let first = tokio::time::timeout(limit, site.fetch("GET", "/", request)).await.expect("an end");
@@ -194,12 +194,9 @@ fn fetch_twice(response: Arc<[u8]>, request: &str) -> bool {
     })
 }
 
-fn content(response: ClientResponse) -> Result<Vec<u8>, isochrone_proxy::BodyError> {
-    let body = response.body?;
-    if response.headers.get("content-encoding").is_none_or(|encoding| encoding != "br") {
-        return Ok(body.into());
+fn content(response: ClientResponse) -> Result<Bytes, End> {
+    if !response.is_whole() {
+        return Err(response.end);
     }
-    let mut decoded = Vec::new();
-    brotli::BrotliDecompress(&mut &body[..], &mut decoded).expect("valid Brotli");
-    Ok(decoded)
+    Ok(response.decoded().expect("a valid encoding"))
 }

@@ -4,7 +4,7 @@
 mod any_bytes;
 mod exchange;
 mod presets;
-mod scripted_origin;
-mod scripted_site;
+#[path = "../rig/mod.rs"]
+mod rig;
 mod simulation;
 mod sites;

@@ -6,7 +6,8 @@ use isochrone_test_origin::{OriginRequest, Reply, TokenIssuer};
 use serde_json::json;
 use tokio::time::sleep;
 
-use crate::scripted_site::{ClientResponse, Site};
+use crate::rig::memory::Site;
+use crate::rig::{Client, ClientResponse};
 
 const JWT: &str = "access.jwt = { jwks_url = 'http://id.internal/jwks', issuer = 'id', audience = 'shop' }";
 

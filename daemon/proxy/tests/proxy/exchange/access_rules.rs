@@ -2,7 +2,8 @@
 
 use isochrone_test_origin::Reply;
 
-use crate::scripted_site::{Site, cluster_file};
+use crate::rig::Client;
+use crate::rig::memory::{Site, cluster_file};
 
 pub(super) const LOGIN: &str = "access.forward = { url = 'http://auth.internal/auth', response_headers = 'X-User', send_url = false }";
 pub(super) const SIGNED_IN: &str = "authorization: Bearer ann";

@@ -6,8 +6,8 @@ use isochrone_test_origin::Reply;
 use tokio::time::{Instant, sleep};
 
 use super::access_rules::{rule, site};
-use crate::scripted_origin::respond;
-use crate::scripted_site::{Site, cluster_file};
+use crate::rig::memory::{Site, cluster_file};
+use crate::rig::{Client, respond};
 
 const API: &str = "upstreams = 'http://api.internal/v2'";
 

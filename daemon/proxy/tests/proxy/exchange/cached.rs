@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::scripted_origin::respond;
-use crate::scripted_site::{Site, read, request};
+use crate::rig::memory::Site;
+use crate::rig::{Client, head, request, respond};
 
 #[tokio::test(start_paused = true)]
 async fn the_second_client_gets_the_cached_response() {
@@ -37,7 +37,7 @@ async fn a_head_response_that_differs_forces_revalidation() {
     site.get("/").await;
     sleep(Duration::from_secs(6)).await;
     site.origin.change(|seen| match seen.method.as_str() {
-        "HEAD" => crate::scripted_origin::head(200, "content-length: 7\netag: \"2\"\ncache-control: max-age=60"),
+        "HEAD" => head(200, "content-length: 7\netag: \"2\"\ncache-control: max-age=60"),
         _ => respond(200, "cache-control: max-age=60\netag: \"2\"", "goodbye"),
     });
     assert_eq!(site.fetch("HEAD", "/", "").await.header("content-length"), "7");
@@ -82,7 +82,7 @@ async fn variants_are_stored_separately() {
 #[tokio::test(start_paused = true)]
 async fn a_revalidated_entry_is_not_downloaded_again() {
     let site = Site::new(|seen| match seen.find_header("if-none-match") {
-        Some("\"1\"") => crate::scripted_origin::head(304, "etag: \"1\"\ncache-control: max-age=100"),
+        Some("\"1\"") => head(304, "etag: \"1\"\ncache-control: max-age=100"),
         _ => respond(200, "cache-control: max-age=10\netag: \"1\"", "hello"),
     });
     site.get("/").await;
@@ -157,7 +157,7 @@ async fn the_first_request_is_not_stored_if_min_uses_is_two() {
 async fn a_get_with_a_body_is_not_cached() {
     let site = Site::new(|seen| respond(200, "cache-control: max-age=60", &seen.body));
     let fat = request("GET", "/", "content-length: 4").map(|_| isochrone_proxy::body::whole("evil".into()));
-    assert_eq!(read(site.open(fat).await).await.text(), "evil");
+    assert_eq!(site.send(fat).await.text(), "evil");
     assert_eq!(site.get("/").await.text(), "");
 }
 

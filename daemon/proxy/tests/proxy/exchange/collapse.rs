@@ -5,18 +5,14 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::scripted_origin::{head, respond};
-use crate::scripted_site::{ClientResponse, Site, read, request};
-
-async fn get_concurrently(site: &Site, clients: usize, path: &str) -> Vec<ClientResponse> {
-    join_all((0..clients).map(|_| site.get(path))).await
-}
+use crate::rig::memory::Site;
+use crate::rig::{Client, head, read, request, respond};
 
 #[tokio::test(start_paused = true)]
 async fn a_thousand_concurrent_misses_are_one_request_at_the_origin() {
     let site = Site::new(|_| respond(200, "cache-control: max-age=60", "hello").after(Duration::from_millis(300)));
     let began = Instant::now();
-    let got = get_concurrently(&site, 1000, "/").await;
+    let got = site.get_concurrently(1000, "/").await;
     assert!(got.iter().all(|got| got.text() == "hello"));
     assert!(began.elapsed() < Duration::from_millis(350), "{:?}", began.elapsed());
     assert_eq!(site.origin_requests(), 1);
@@ -29,11 +25,11 @@ async fn a_thousand_concurrent_misses_are_one_request_at_the_origin() {
 async fn no_client_queues_for_private_pages() {
     let site = Site::new(|_| respond(200, "cache-control: private", "hello").after(Duration::from_millis(200)));
     let began = Instant::now();
-    get_concurrently(&site, 100, "/").await;
+    site.get_concurrently(100, "/").await;
     assert!(began.elapsed() < Duration::from_millis(600), "{:?}", began.elapsed());
     assert_eq!(site.origin_requests(), 100);
     let began = Instant::now();
-    get_concurrently(&site, 100, "/").await;
+    site.get_concurrently(100, "/").await;
     assert!(began.elapsed() < Duration::from_millis(300), "{:?}", began.elapsed());
     assert_eq!(site.origin_requests(), 200);
 }
@@ -126,8 +122,8 @@ async fn a_large_fill_without_readers_is_abandoned() {
 async fn a_truncated_response_is_reported_as_broken_and_never_stored() {
     let site =
         Site::new(|_| head(200, "cache-control: max-age=60\ncontent-length: 10").then("hello").pause(Duration::from_millis(10)).close());
-    for got in get_concurrently(&site, 10, "/").await {
-        assert!(got.body.is_err());
+    for got in site.get_concurrently(10, "/").await {
+        assert!(!got.is_whole());
     }
     site.origin.change(|_| respond(200, "cache-control: max-age=60", "whole"));
     assert_eq!(site.get("/").await.text(), "whole");
@@ -159,7 +155,7 @@ async fn a_short_lived_entry_delays_no_client_for_longer_than_its_fetch() {
 #[tokio::test(start_paused = true)]
 async fn no_more_than_ten_thousand_wait() {
     let site = Site::new(|_| respond(200, "cache-control: max-age=60", "hello").after(Duration::from_secs(1)));
-    get_concurrently(&site, 10_003, "/").await;
+    site.get_concurrently(10_003, "/").await;
     assert_eq!(site.origin_requests(), 3, "the first request, and the two that exceeded the waiter limit");
 }
 
@@ -175,7 +171,7 @@ async fn an_oversized_response_reaches_all_waiters_and_is_not_stored() {
         },
         rule,
     );
-    for got in get_concurrently(&site, 5, "/").await {
+    for got in site.get_concurrently(5, "/").await {
         assert_eq!(got.text().len(), 4 << 20);
     }
     assert_eq!(site.origin_requests(), 1);
@@ -188,8 +184,8 @@ async fn a_truncated_response_of_unknown_length_is_reported_as_broken_too() {
         let script = head(200, "cache-control: max-age=60\ntransfer-encoding: chunked").then("5\r\nhello\r\n");
         script.pause(Duration::from_millis(10)).close()
     });
-    for got in get_concurrently(&site, 10, "/").await {
-        assert!(got.body.is_err());
+    for got in site.get_concurrently(10, "/").await {
+        assert!(!got.is_whole());
     }
     site.origin.change(|_| respond(200, "cache-control: max-age=60", "whole"));
     assert_eq!(site.get("/").await.text(), "whole");
@@ -216,7 +212,7 @@ async fn no_client_waits_long_for_an_entry_that_keeps_expiring() {
     let site = Site::new(|_| respond(200, "cache-control: max-age=1", "now").after(Duration::from_millis(100)));
     for _ in 0..25 {
         let began = Instant::now();
-        assert!(get_concurrently(&site, 30, "/").await.iter().all(|got| got.text() == "now"));
+        assert!(site.get_concurrently(30, "/").await.iter().all(|got| got.text() == "now"));
         assert!(began.elapsed() < Duration::from_millis(150), "a client waited for {:?}, more than one fetch", began.elapsed());
         sleep(Duration::from_millis(100)).await;
     }
@@ -227,7 +223,7 @@ async fn no_client_waits_long_for_an_entry_that_keeps_expiring() {
 async fn a_slow_page_is_fetched_once_unless_the_lock_timeout_is_shorter() {
     for (settings, fetches) in [("", 1), ("cache.lock_timeout = '5s'", 50)] {
         let site = Site::configured(settings, |_| respond(200, "cache-control: max-age=60", "page").after(Duration::from_secs(8)));
-        assert!(get_concurrently(&site, 50, "/").await.iter().all(|got| got.text() == "page"));
+        assert!(site.get_concurrently(50, "/").await.iter().all(|got| got.text() == "page"));
         assert_eq!(site.origin_requests(), fetches);
     }
 }

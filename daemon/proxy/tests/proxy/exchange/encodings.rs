@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::scripted_origin::respond;
-use crate::scripted_site::{ClientResponse, Site};
+use crate::rig::memory::Site;
+use crate::rig::{Client, ClientResponse, respond};
 
 const TEXT: &str = "All work and no play makes Jack a dull boy. ";
 
@@ -31,7 +31,7 @@ async fn clients_that_accept_a_copy_get_it_and_others_the_original() {
     let site = site();
     for encoding in ["br", "zstd", "gzip"] {
         let got = compressed(&site, encoding).await;
-        assert!(got.body.unwrap().len() < TEXT.len() * 4, "{encoding}");
+        assert!(got.is_whole() && got.body.len() < TEXT.len() * 4, "{encoding}");
         assert_eq!(got.headers["vary"], "accept-encoding");
     }
     let plain = site.get("/").await;

@@ -9,7 +9,8 @@ use isochrone_proxy::cache::{Purge, PurgeWhat};
 use isochrone_test_origin::{OriginRequest, Reply};
 use tokio::time::{Instant, sleep};
 
-use crate::scripted_site::{Site, read, request};
+use crate::rig::memory::Site;
+use crate::rig::{Client, End, request};
 
 const ESI: &str = "esi = 'on'";
 
@@ -115,7 +116,8 @@ async fn with_strict_a_failed_include_is_an_error_with_its_reason_unless_alt_or_
 #[tokio::test(start_paused = true)]
 async fn an_include_that_never_ends_aborts_the_page_at_the_timeout() {
     let (site, began) = (Site::configured("esi = { mode = 'on', strict = true, timeout = '4s' }", faulty), Instant::now());
-    let error = site.get("/page?src=~/endless~").await.body.unwrap_err().to_string();
+    let End::Truncated(error) = site.get("/page?src=~/endless~").await.end else { panic!("the body is complete") };
+    let error = error.to_string();
     assert!(error.contains("esi.timeout (4s): /endless") && began.elapsed().as_secs() == 4, "{error}");
     assert_eq!(site.get("/page?src=~/endless~+alt=~/ok~").await.text(), "aokb");
 }
@@ -142,8 +144,8 @@ async fn an_uncached_and_compressed_template_is_assembled_and_compressed_again()
         Reply::page(gzip.finish().unwrap()).header("Content-Type", "text/html; charset=UTF-8").header("Content-Encoding", "gzip")
     });
     for method in ["GET", "POST"] {
-        let (page, mut text) = (read(site.open(request(method, "/", "accept-encoding: br, gzip")).await).await, String::new());
-        flate2::read::GzDecoder::new(&page.body.unwrap()[..]).read_to_string(&mut text).unwrap();
+        let (page, mut text) = (site.fetch(method, "/", "accept-encoding: br, gzip").await, String::new());
+        flate2::read::GzDecoder::new(&page.whole().body[..]).read_to_string(&mut text).unwrap();
         assert_eq!(text, format!("a{}b", "ok".repeat(1000)));
     }
     assert!(site.origin.requests().iter().all(|request| request.header("accept-encoding") == "identity"));

@@ -12,7 +12,8 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
 use super::access_rules::{HTTPS, LOGIN, SIGNED_IN, rule, site};
-use crate::scripted_site::Site;
+use crate::rig::Client;
+use crate::rig::memory::{Site, in_virtual_time};
 
 /// The origin's pages, by their plain names.
 const PAGES: [&str; 7] = ["/admin/", "/admin/users", "/admin/a.css", "/admin/open/a", "/Docs/a", "/Docs/a.css", "/report"];
@@ -117,8 +118,7 @@ async fn check(seed: u64) -> Result<(), String> {
 }
 
 fn first_violation(seeds: std::ops::Range<u64>) -> Option<String> {
-    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    seeds.into_iter().find_map(|seed| runtime().block_on(check(seed)).err())
+    seeds.into_iter().find_map(|seed| in_virtual_time(1, check(seed)).err())
 }
 
 #[test]

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use proptest::sample::{select, subsequence};
 use tokio::time::sleep;
 
-use crate::scripted_origin::respond;
-use crate::scripted_site::{ClientResponse, Site};
+use crate::rig::memory::{Site, in_virtual_time};
+use crate::rig::{Client, ClientResponse, respond};
 
 const RESPONSE_HEADERS: [&str; 10] = [
     "ETag: \"1\"",
@@ -44,7 +44,7 @@ fn routes() -> Vec<RouteSpec> {
 fn comparable(got: ClientResponse) -> (u16, Vec<String>, Vec<u8>) {
     let mut headers: Vec<_> = got.headers.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect();
     headers.sort();
-    (got.status.as_u16(), headers, got.body.unwrap().to_vec())
+    (got.status.as_u16(), headers, got.whole().body.to_vec())
 }
 
 proptest! {
@@ -59,8 +59,7 @@ proptest! {
         encoding in select(vec!["", "accept-encoding: gzip", "accept-encoding: br;q=0, identity"]),
         condition in select(CONDITIONS.to_vec()),
     ) {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-        let (fast, slow) = runtime.block_on(async {
+        let (fast, slow) = in_virtual_time(1, async {
             let headers = format!("cache-control: {cache_control}\n{}", headers.join("\n"));
             let body = "a".repeat(if status == 204 { 0 } else { length });
             let site = Site::with(move |_| respond(status, &headers, &body), |spec| spec.route = route.clone());

@@ -5,8 +5,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use crate::scripted_origin::{head, respond};
-use crate::scripted_site::Site;
+use crate::rig::memory::Site;
+use crate::rig::{Client, head, respond};
 
 /// A known bug in other caches: stale is served, but every request still goes to the origin.
 #[tokio::test(start_paused = true)]

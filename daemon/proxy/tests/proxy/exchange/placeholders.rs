@@ -4,7 +4,8 @@ use isochrone_proxy::ClientInfo;
 use isochrone_test_origin::Reply;
 
 use super::access_rules::{rule, site};
-use crate::scripted_site::{ClientResponse, Site, client_info, cluster_file, read, request};
+use crate::rig::memory::{Site, client_info, cluster_file};
+use crate::rig::{Client, ClientResponse};
 
 /// A site whose cacheable pages repeat `X-Sent`, in the body and as a header.
 fn echo(settings: &str) -> Site {
@@ -16,7 +17,7 @@ fn echo(settings: &str) -> Site {
 
 async fn get_from(site: &Site, client: &str, is_tls: bool, target: &str) -> ClientResponse {
     let client = ClientInfo { client: client.parse().unwrap(), is_tls, ..client_info() };
-    read(site.proxy.handle(request("GET", target, "x-sent: forged"), client).await).await
+    site.for_client(client).fetch("GET", target, "x-sent: forged").await
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,8 +9,8 @@ use http_body_util::BodyExt;
 use isochrone_test_origin::{OriginRequest, Reply};
 use tokio::time::sleep;
 
-use crate::scripted_origin::{head, respond};
-use crate::scripted_site::{Site, read, request};
+use crate::rig::memory::Site;
+use crate::rig::{Client, head, request, respond};
 
 const MIB: u64 = 1 << 20;
 
@@ -66,7 +66,7 @@ async fn ranges_alone_fill_the_cache() {
     for part in 0..20 {
         let start = (part * 7 % 20) * length / 20;
         let got = site.fetch("GET", "/", &format!("range: bytes={start}-{}", start + 999)).await;
-        assert_eq!(got.body.unwrap(), bytes(1, start..start + 1000));
+        assert_eq!(got.whole().body, bytes(1, start..start + 1000));
     }
     let sent: u64 =
         site.origin.requests().iter().map(|seen| requested_range(seen, length).map_or(length, |range| range.end - range.start)).sum();
@@ -79,10 +79,10 @@ async fn a_partial_response_is_never_served_as_the_whole_file() {
     for length in [3 * MIB, 9 * MIB] {
         let site = Site::new(move |seen| file(seen, 1, length));
         let start = 2 * MIB + 5;
-        assert_eq!(site.fetch("GET", "/", &format!("range: bytes={start}-{}", start + 9)).await.body.unwrap(), bytes(1, start..start + 10));
+        assert_eq!(site.fetch("GET", "/", &format!("range: bytes={start}-{}", start + 9)).await.whole().body, bytes(1, start..start + 10));
         let got = site.get("/").await;
         assert_eq!((got.status.as_u16(), got.header("content-length")), (200, length.to_string().as_str()));
-        assert!(got.body.unwrap() == bytes(1, 0..length));
+        assert!(got.whole().body == bytes(1, 0..length));
     }
 }
 
@@ -92,11 +92,11 @@ async fn a_large_file_is_read_once_and_kept_in_slices() {
     let site = Site::new(move |seen| file(seen, 1, length));
     let got = site.get("/").await;
     assert_eq!(got.cache_status(), "isochrone; fwd=uri-miss; stored");
-    assert!(got.body.unwrap() == bytes(1, 0..length));
+    assert!(got.whole().body == bytes(1, 0..length));
     assert_eq!(site.origin_requests(), 1);
     let got = site.fetch("GET", "/", &format!("range: bytes={}-{}", MIB - 5, 5 * MIB + 5)).await;
     assert_eq!(got.cache_status(), "isochrone; hit; ttl=60");
-    assert!(got.body.unwrap() == bytes(1, MIB - 5..5 * MIB + 6));
+    assert!(got.whole().body == bytes(1, MIB - 5..5 * MIB + 6));
     assert_eq!(site.origin_requests(), 1);
 }
 
@@ -106,7 +106,7 @@ async fn a_range_of_a_large_file_touches_its_slices_alone() {
     let site = Site::new(move |seen| file(seen, 1, length));
     let start = 50 * MIB + MIB / 2;
     let readers = join_all((0..10).map(|_| site.fetch("GET", "/", "range: bytes=52953088-54001663"))).await;
-    assert!(readers.into_iter().all(|got| got.body.unwrap() == bytes(1, start..start + MIB)));
+    assert!(readers.into_iter().all(|got| got.whole().body == bytes(1, start..start + MIB)));
     let requests: Vec<_> = site.origin.requests().iter().map(|seen| seen.find_header("range").unwrap().to_owned()).collect();
     assert_eq!(requests, ["bytes=52428800-54525951"], "one request for the two slices");
 }
@@ -120,7 +120,7 @@ async fn a_stale_file_is_refreshed_by_slices_too() {
     site.fetch("GET", "/", range).await;
     sleep(Duration::from_secs(61)).await;
     site.origin.change(move |seen| file(seen, 2, length));
-    assert_eq!(site.fetch("GET", "/", range).await.body.unwrap(), bytes(2, 5 * MIB..5 * MIB + 10));
+    assert_eq!(site.fetch("GET", "/", range).await.whole().body, bytes(2, 5 * MIB..5 * MIB + 10));
     assert!(site.origin.requests().iter().all(|seen| requested_range(seen, length).is_some_and(|range| range.end - range.start <= MIB)));
 }
 
@@ -139,8 +139,8 @@ async fn a_file_that_changes_while_it_is_read_is_never_mixed() {
     sleep(Duration::from_secs(1)).await;
     version.store(2, Ordering::Relaxed);
     assert!(reading.collect().await.is_err());
-    let whole = read(site.open(request("GET", "/", "")).await).await;
-    assert!(whole.body.unwrap() == bytes(2, 0..length));
+    let again = site.get("/").await;
+    assert!(again.whole().body == bytes(2, 0..length));
 }
 
 #[tokio::test(start_paused = true)]
@@ -148,7 +148,7 @@ async fn a_client_that_seeks_leaves_the_rest_of_the_file_at_the_origin() {
     let length = 30 * MIB;
     let site = Site::new(move |seen| file(seen, 1, length));
     let got = site.fetch("GET", "/", "range: bytes=-10").await;
-    assert_eq!(got.body.unwrap(), bytes(1, length - 10..length));
+    assert_eq!(got.whole().body, bytes(1, length - 10..length));
     sleep(Duration::from_secs(1)).await;
     assert!(site.proxy.report().large_bytes < 10 * MIB);
 }

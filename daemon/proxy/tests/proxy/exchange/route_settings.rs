@@ -6,7 +6,8 @@ use isochrone_proxy::cache::{Purge, PurgeWhat};
 use isochrone_test_origin::{OriginRequest, Reply};
 use tokio::time::sleep;
 
-use crate::scripted_site::Site;
+use crate::rig::Client;
+use crate::rig::memory::Site;
 
 fn echo_cookies(request: &OriginRequest) -> Reply {
     Reply::fresh(request.header("cookie").to_owned())

@@ -10,8 +10,8 @@ use isochrone_test_origin::Reply;
 use tokio::time::sleep;
 
 use super::access_rules::{LOGIN, SIGNED_IN, rule, site};
-use crate::scripted_origin::respond;
-use crate::scripted_site::{Site, read, request};
+use crate::rig::memory::Site;
+use crate::rig::{Client, request, respond};
 
 fn when(condition: &str, settings: &str) -> String {
     format!("\n[[origin.rule]]\nmatch.{condition}\n{settings}\n")
@@ -81,7 +81,7 @@ async fn a_body_over_the_limit_gets_413_and_never_reaches_the_origin_whole() {
         for headers in [String::new(), format!("content-length: {length}")] {
             let frames = [1000, length - 1000].map(|bytes| Ok(Frame::data(Bytes::from(vec![b'a'; bytes]))));
             let upload = request("POST", path, &headers).map(|_| StreamBody::new(futures_util::stream::iter(frames)).boxed_unsync());
-            let response = read(site.open(upload).await).await;
+            let response = site.send(upload).await;
             assert_eq!(response.status, status, "{path} {length} {headers}");
             assert!(response.text().contains(&if status == 200 { length.to_string() } else { "larger than 1KiB".to_owned() }));
         }

@@ -2,8 +2,8 @@
 
 use isochrone_proxy::front::SimpleRequest;
 
-use crate::scripted_origin::respond;
-use crate::scripted_site::{Site, client_info};
+use crate::rig::memory::Site;
+use crate::rig::{Client, respond};
 
 const WINDOWS: &str = "stale = { while_revalidate = '1min', if_error = '1d', despite_s_maxage = true }";
 const MODIFIED: &str = "last-modified: Wed, 01 Jan 2025 00:00:00 GMT";
@@ -41,7 +41,7 @@ async fn i1_users_of_an_unknown_header_share_nothing_without_a_lifetime() {
             assert_eq!(site.fetch("GET", "/", &header).await.text(), user, "{headers}");
         }
         let request = SimpleRequest { fields: &[httparse::Header { name: "SSO-User", value: b"ann" }], ..super::fast_path::PLAIN };
-        assert!(site.proxy.try_fast_path(&request, &client_info(), &mut Vec::new()).is_none());
+        assert!(site.fast_path(&request).is_none());
     }
 }
 

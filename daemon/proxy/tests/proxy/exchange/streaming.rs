@@ -11,13 +11,13 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use isochrone_freshness::{ForwardReason, NotStored};
 use isochrone_proxy::upstream::Io;
-use isochrone_proxy::{BodyEnd, CacheResult, Interim, UpgradeEnd};
+use isochrone_proxy::{BodyEnd, CacheResult, ClientInfo, Interim, UpgradeEnd};
 use isochrone_test_origin::Reply;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 use tokio::time::{Instant, sleep};
 
-use crate::scripted_origin::{head, respond};
-use crate::scripted_site::{Site, request};
+use crate::rig::memory::{Site, client_info};
+use crate::rig::{Client, head, request, respond};
 
 /// A known bug in other caches: an event stream is buffered and arrives in bursts.
 #[tokio::test(start_paused = true)]
@@ -86,7 +86,7 @@ async fn early_hints_pass_and_are_not_stored() {
     let site = Site::new(move |_| Reply::exact(hint).append(respond(200, "cache-control: max-age=60", "hello")));
     for hints_expected in [1, 0] {
         let hints = Arc::new(Hints::default());
-        let response = site.open_for(request("GET", "/", ""), hints.clone()).await;
+        let response = site.for_client(ClientInfo { interim: hints.clone(), ..client_info() }).open(request("GET", "/", "")).await;
         assert_eq!(hints.0.lock().unwrap().len(), hints_expected);
         assert!(!response.headers().contains_key("link"));
         response.into_body().collect().await.unwrap();

@@ -10,7 +10,8 @@ use isochrone_proxy::front::SimpleRequest;
 use isochrone_test_origin::Reply;
 use serde_json::{Value, json};
 
-use crate::scripted_site::{Site, client_info};
+use crate::rig::Client;
+use crate::rig::memory::{Site, client_info};
 
 type Tail = BoxStream<'static, Bytes>;
 
@@ -51,7 +52,7 @@ async fn each_request_has_its_rule_key_decision_and_upstream() {
         if_modified_since: None,
         fields,
     };
-    assert!(site.proxy.try_fast_path(&simple, &client_info(), &mut Vec::new()).is_some());
+    assert!(site.fast_path(&simple).is_some());
     site.get("/b").await;
     site.fetch("GET", "/a", "cookie: login=1").await;
     site.fetch("TRACE", "/a", "").await;

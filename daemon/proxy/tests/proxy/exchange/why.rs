@@ -5,8 +5,8 @@ use std::time::Duration;
 use http::HeaderMap;
 use tokio::time::sleep;
 
-use crate::scripted_origin::respond;
-use crate::scripted_site::Site;
+use crate::rig::memory::Site;
+use crate::rig::{Client, respond};
 
 #[tokio::test(start_paused = true)]
 async fn why_reports_what_is_stored_and_what_comes_next() {

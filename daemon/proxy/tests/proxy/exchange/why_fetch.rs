@@ -4,8 +4,8 @@ use http::HeaderMap;
 use isochrone_test_origin::Reply;
 use serde_json::{Value, json};
 
-use crate::scripted_origin::respond;
-use crate::scripted_site::{Site, request};
+use crate::rig::memory::Site;
+use crate::rig::{Client, request, respond};
 
 async fn fetch(site: &Site, headers: &str) -> Value {
     Box::pin(site.proxy.why_fetch(&"http://site.example/".parse().unwrap(), request("GET", "/", headers).headers())).await

@@ -14,7 +14,8 @@ mod wordpress;
 
 use isochrone_test_origin::{OriginRequest, Reply};
 
-use crate::scripted_site::Site;
+use crate::rig::Client;
+use crate::rig::memory::Site;
 
 const NO_STORE: &str = "no-store, no-cache, must-revalidate, max-age=0";
 

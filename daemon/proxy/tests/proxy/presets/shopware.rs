@@ -4,6 +4,7 @@ use isochrone_test_origin::{OriginRequest, Reply};
 
 use super::Upstream::{Fetch, FetchAs, Hit};
 use super::{NO_STORE, check, check_header, check_never_cached, cookie, html, site};
+use crate::rig::Client;
 
 const PUBLIC: &str = "public, s-maxage=7200";
 const ANN: &str = "session-=ann; sw-cache-hash=member; sw-states=logged-in";

@@ -4,7 +4,8 @@ use isochrone_test_origin::{OriginRequest, Reply};
 
 use super::Upstream::{Fetch, Hit};
 use super::{check, check_header, check_never_cached, cookie, html, site};
-use crate::scripted_site::Site;
+use crate::rig::Client;
+use crate::rig::memory::Site;
 
 const PUBLIC: &str = "public, s-maxage=600";
 

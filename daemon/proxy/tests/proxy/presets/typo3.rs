@@ -4,7 +4,8 @@ use isochrone_test_origin::{OriginRequest, Reply};
 
 use super::Upstream::{Fetch, FetchAs, Hit};
 use super::{NO_STORE, check, check_header, check_never_cached, cookie, html, site};
-use crate::scripted_site::Site;
+use crate::rig::Client;
+use crate::rig::memory::Site;
 
 fn typo3(request: &OriginRequest) -> Reply {
     let page = match request.path() {

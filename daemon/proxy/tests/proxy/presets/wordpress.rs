@@ -7,6 +7,7 @@ use tokio::time::sleep;
 
 use super::Upstream::{Fetch, FetchAs, Hit};
 use super::{check, check_header, check_never_cached, cookie, html, site};
+use crate::rig::Client;
 
 fn wordpress(request: &OriginRequest) -> Reply {
     let page = html("200 OK", "", cookie(request, "wordpress_logged_in_1").unwrap_or("guest"));

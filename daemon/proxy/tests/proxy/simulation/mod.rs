@@ -1,11 +1,11 @@
 //! Seeded simulations of the caching proxy in virtual time. For a longer run, use `cargo sim-proxy --seeds 1000`.
 
 mod regressions;
-mod site;
+mod workload;
 
 use std::thread;
 
-use site::{EXACT, Plan, again, run};
+use workload::{EXACT, Plan, again, run};
 
 fn check(seed: u64) -> Result<(), String> {
     let plan = Plan::new(seed);

@@ -5,8 +5,8 @@ use std::time::Duration;
 use isochrone_test_origin::{OriginRequest, Reply};
 use tokio::time::{sleep, timeout};
 
-use crate::scripted_origin::{head, respond};
-use crate::scripted_site::Site;
+use crate::rig::memory::Site;
+use crate::rig::{Client, head, respond};
 
 /// The bug: every request for such a variant was revalidated again.
 #[tokio::test(start_paused = true)]

@@ -5,8 +5,8 @@ use std::time::Duration;
 use http_body_util::BodyExt;
 use isochrone_test_origin::{Origin, Reply};
 
-use crate::sites::client::{self, ClientRequest, TIMEOUT};
-use crate::sites::site::Site;
+use crate::rig::sockets::{Site, TIMEOUT};
+use crate::rig::{Client, request};
 
 #[tokio::test]
 async fn waiting_clients_get_the_bytes_received_so_far() {
@@ -15,9 +15,9 @@ async fn waiting_clients_get_the_bytes_received_so_far() {
         reply.then("a".repeat(1000)).pause(Duration::from_secs(600))
     })
     .await;
-    let site = Site::in_front_of(&origin).await;
+    let site = Site::in_front_of(&origin);
     for client in 0..3 {
-        let mut body = client::open(site.address, ClientRequest::get("/slow")).await.expect("response headers").into_body();
+        let mut body = site.open(request("GET", "/slow", "")).await.into_body();
         let mut received_bytes = 0;
         while received_bytes < 1000 {
             let frame =
@@ -37,13 +37,13 @@ async fn a_fill_continues_when_the_first_client_disconnects() {
         reply.then("half").pause(Duration::from_millis(500)).then("half")
     })
     .await;
-    let site = Site::in_front_of(&origin).await;
-    let first = client::open(site.address, ClientRequest::get("/")).await.expect("response headers");
+    let site = Site::in_front_of(&origin);
+    let first = site.open(request("GET", "/", "")).await;
     let (second, ()) = tokio::join!(site.get("/"), async {
         tokio::time::sleep(Duration::from_millis(100)).await;
         drop(first);
     });
-    assert_eq!((second.is_whole, second.text().as_str()), (true, "halfhalf"));
+    assert_eq!((second.is_whole(), second.text().as_str()), (true, "halfhalf"));
     assert!(site.get("/").await.is_hit());
     assert_eq!(origin.count("/"), 1);
 }
@@ -57,7 +57,7 @@ async fn one_request_refreshes_a_page_that_many_want() {
         reply.header("Cache-Control", "max-age=60, stale-while-revalidate=600").header("Age", age)
     })
     .await;
-    let site = Site::in_front_of(&origin).await;
+    let site = Site::in_front_of(&origin);
     site.get("/").await;
     assert!(site.get_concurrently(50, "/").await.iter().all(|got| got.text() == "edition 1"), "a client waited for the refresh");
     while site.get("/").await.text() != "edition 2" {
@@ -69,7 +69,7 @@ async fn one_request_refreshes_a_page_that_many_want() {
 #[tokio::test]
 async fn what_is_stored_stays_within_its_memory() {
     let origin = Origin::start(|_| Reply::fresh(vec![b'x'; 1 << 20])).await;
-    let site = Site::in_front_of(&origin).await;
+    let site = Site::in_front_of(&origin);
     for number in 0..100 {
         assert_eq!(site.get(&format!("/{number}")).await.body.len(), 1 << 20);
     }

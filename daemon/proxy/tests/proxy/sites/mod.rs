@@ -2,9 +2,6 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod client;
-mod site;
-
 mod bad_input;
 mod exchanges;
 mod fills;

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use isochrone_test_origin::{Origin, Reply};
 
-use crate::sites::client::ClientRequest;
-use crate::sites::site::Site;
+use crate::rig::Client;
+use crate::rig::sockets::Site;
 
 #[tokio::test]
 async fn a_response_that_sets_a_cookie_is_not_shared() {
     let origin = Origin::start(|request| Reply::fresh("welcome").header("Set-Cookie", &format!("session={}", request.number))).await;
-    let site = Site::in_front_of(&origin).await;
+    let site = Site::in_front_of(&origin);
     let mut sessions = BTreeSet::new();
     for _ in 0..5 {
         sessions.insert(site.get("/").await.header("set-cookie").to_owned());
@@ -22,11 +22,11 @@ async fn a_response_that_sets_a_cookie_is_not_shared() {
 #[tokio::test]
 async fn a_response_to_a_logged_in_client_is_not_shared() {
     let origin = Origin::start(|request| Reply::fresh(format!("for {}", request.header("authorization")))).await;
-    let site = Site::in_front_of(&origin).await;
-    let owner = site.fetch(ClientRequest::get("/account").header("Authorization", "Bearer anna")).await;
+    let site = Site::in_front_of(&origin);
+    let owner = site.fetch("GET", "/account", "Authorization: Bearer anna").await;
     assert_eq!(owner.text(), "for Bearer anna");
     assert_eq!(site.get("/account").await.text(), "for ");
-    let other = site.fetch(ClientRequest::get("/account").header("Authorization", "Bearer ben")).await;
+    let other = site.fetch("GET", "/account", "Authorization: Bearer ben").await;
     assert!(other.text() == "for Bearer ben" || other.text() == "for ", "{}", other.text());
 }
 
@@ -34,8 +34,8 @@ async fn a_response_to_a_logged_in_client_is_not_shared() {
 async fn a_public_response_to_credentials_is_shared_only_where_the_route_says_so() {
     let origin = Origin::start(|_| Reply::page("prices").header("Cache-Control", "public, max-age=60")).await;
     for is_cached in [false, true] {
-        let site = Site::with(&origin.url(), |spec| spec.route.cache_authorized = is_cached.then_some(true)).await;
-        site.fetch(ClientRequest::get("/prices").header("Authorization", "Bearer anna")).await;
+        let site = Site::with(&origin.url(), |spec| spec.route.cache_authorized = is_cached.then_some(true));
+        site.fetch("GET", "/prices", "Authorization: Bearer anna").await;
         assert_eq!(site.get("/prices").await.is_hit(), is_cached);
     }
 }
@@ -43,7 +43,7 @@ async fn a_public_response_to_credentials_is_shared_only_where_the_route_says_so
 #[tokio::test]
 async fn requests_for_a_private_page_do_not_queue() {
     let origin = Origin::start(|_| Reply::page("yours").header("Cache-Control", "private").after(Duration::from_millis(500))).await;
-    let site = Site::in_front_of(&origin).await;
+    let site = Site::in_front_of(&origin);
     for round in 0..2 {
         let responses = site.get_concurrently(40, "/basket").await;
         assert!(responses.iter().all(|got| got.text() == "yours"), "round {round}");
@@ -59,17 +59,16 @@ async fn a_known_private_page_is_fetched_with_the_clients_accept_encoding() {
         Reply::page(format!("{lines:?}")).header("Cache-Control", "private")
     })
     .await;
-    let site = Site::in_front_of(&origin).await;
-    let accepting = || ClientRequest::get("/basket").header("Accept-Encoding", "br");
-    assert_eq!(site.fetch(accepting()).await.text(), r#"["identity"]"#);
-    assert_eq!(site.fetch(accepting()).await.text(), r#"["br"]"#);
+    let site = Site::in_front_of(&origin);
+    assert_eq!(site.fetch("GET", "/basket", "Accept-Encoding: br").await.text(), r#"["identity"]"#);
+    assert_eq!(site.fetch("GET", "/basket", "Accept-Encoding: br").await.text(), r#"["br"]"#);
     assert_eq!(site.get("/basket").await.text(), "[]");
 }
 
 #[tokio::test]
 async fn uncacheable_markers_take_little_memory() {
     let origin = Origin::start(|_| Reply::page(vec![b'x'; 4096]).header("Cache-Control", "private")).await;
-    let site = Site::in_front_of(&origin).await;
+    let site = Site::in_front_of(&origin);
     let before = site.proxy.report().memory_bytes;
     for number in 0..300 {
         site.get(&format!("/basket/{number}")).await;

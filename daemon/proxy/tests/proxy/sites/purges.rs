@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use isochrone_proxy::cache::{Purge, PurgeWhat};
-use isochrone_test_origin::{Origin, Reply};
+use isochrone_test_origin::{Origin, Reply, until_async};
 
-use crate::sites::client::ClientRequest;
-use crate::sites::site::Site;
+use crate::rig::Client;
+use crate::rig::sockets::{Site, TIMEOUT};
 
 async fn numbered(delay: Duration) -> (Origin, Site) {
     let origin = Origin::start(move |request| {
         Reply::fresh(format!("edition {}", request.number)).header("Surrogate-Key", "news sport").after(delay)
     })
     .await;
-    let site = Site::in_front_of(&origin).await;
+    let site = Site::in_front_of(&origin);
     (origin, site)
 }
 
@@ -65,9 +65,7 @@ async fn a_purge_removes_only_what_it_matches() {
 async fn a_response_in_flight_during_a_purge_is_not_stored() {
     let (origin, site) = numbered(Duration::from_millis(500)).await;
     let (early, ()) = tokio::join!(site.get("/news"), async {
-        while origin.count("/news") == 0 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        until_async("the origin has the request", TIMEOUT, || origin.count("/news") > 0).await;
         site.proxy.purge(&purge(PurgeWhat::All(true))).await;
     });
     assert_eq!(early.text(), "edition 1");
@@ -78,7 +76,7 @@ async fn a_response_in_flight_during_a_purge_is_not_stored() {
 async fn an_unauthorized_purge_is_rejected_and_not_forwarded() {
     let (origin, site) = numbered(Duration::ZERO).await;
     site.get("/news").await;
-    let refused = site.fetch(ClientRequest::new("PURGE", "/news")).await;
+    let refused = site.fetch("PURGE", "/news", "").await;
     assert_eq!(refused.status.as_u16(), 405);
     assert!(site.get("/news").await.is_hit());
     assert_eq!(origin.requests().len(), 1);
@@ -87,8 +85,8 @@ async fn an_unauthorized_purge_is_rejected_and_not_forwarded() {
 #[tokio::test]
 async fn a_purge_request_of_a_known_client_works() {
     let (origin, _) = numbered(Duration::ZERO).await;
-    let site = Site::with(&origin.url(), |spec| spec.purge_clients = vec!["127.0.0.0/8".to_owned()]).await;
+    let site = Site::with(&origin.url(), |spec| spec.purge_clients = vec!["127.0.0.0/8".to_owned()]);
     let before = site.get("/news").await.text();
-    assert_eq!(site.fetch(ClientRequest::new("PURGE", "/news")).await.status.as_u16(), 200);
+    assert_eq!(site.fetch("PURGE", "/news", "").await.status.as_u16(), 200);
     assert_ne!(site.get("/news").await.text(), before);
 }

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use http::StatusCode;
 use isochrone_test_origin::{Origin, OriginRequest, Reply};
 
-use crate::sites::client::ClientRequest;
-use crate::sites::site::Site;
+use crate::rig::Client;
+use crate::rig::sockets::Site;
 
 const MIB: usize = 1 << 20;
 
@@ -49,8 +49,8 @@ async fn file_server(content: Vec<u8>) -> (Origin, Arc<AtomicUsize>) {
 async fn a_partial_response_is_never_served_as_complete() {
     let content = file(MIB, 'a');
     let (origin, _) = file_server(content.clone()).await;
-    let site = Site::in_front_of(&origin).await;
-    let part = site.fetch(ClientRequest::get("/film").header("Range", "bytes=100-199")).await;
+    let site = Site::in_front_of(&origin);
+    let part = site.fetch("GET", "/film", "Range: bytes=100-199").await;
     assert_eq!((part.status, part.header("content-range")), (StatusCode::PARTIAL_CONTENT, format!("bytes 100-199/{MIB}").as_str()));
     assert!(part.body == content[100..200]);
     let whole = site.get("/film").await;
@@ -62,11 +62,11 @@ async fn a_partial_response_is_never_served_as_complete() {
 async fn clients_that_only_request_ranges_fill_the_cache() {
     let content = file(5 * MIB, 'a');
     let (origin, sent) = file_server(content.clone()).await;
-    let site = Site::in_front_of(&origin).await;
+    let site = Site::in_front_of(&origin);
     for turn in 0..20 {
         let first = turn * MIB / 4;
         let last = first + MIB / 4 - 1;
-        let part = site.fetch(ClientRequest::get("/film").header("Range", &format!("bytes={first}-{last}"))).await;
+        let part = site.fetch("GET", "/film", &format!("Range: bytes={first}-{last}")).await;
         assert_eq!(part.status, StatusCode::PARTIAL_CONTENT);
         assert!(part.body == content[first..=last], "at byte {first}");
     }
@@ -77,8 +77,8 @@ async fn clients_that_only_request_ranges_fill_the_cache() {
 #[tokio::test]
 async fn a_hundred_bytes_of_a_large_file_do_not_cost_all_of_it() {
     let (origin, sent) = file_server(file(24 * MIB, 'a')).await;
-    let site = Site::in_front_of(&origin).await;
-    let part = site.fetch(ClientRequest::get("/film").header("Range", "bytes=20000000-20000099")).await;
+    let site = Site::in_front_of(&origin);
+    let part = site.fetch("GET", "/film", "Range: bytes=20000000-20000099").await;
     assert_eq!((part.status, part.body.len()), (StatusCode::PARTIAL_CONTENT, 100));
     let sent = sent.load(Ordering::Relaxed);
     assert!(sent <= 9 * MIB, "the origin sent {sent} bytes for 100");
@@ -94,13 +94,13 @@ async fn a_file_that_changes_midway_is_never_served_as_a_mix_of_versions() {
         serve(request, content, etag, &AtomicUsize::new(0))
     })
     .await;
-    let site = Site::in_front_of(&origin).await;
-    site.fetch(ClientRequest::get("/film").header("Range", "bytes=0-99")).await;
+    let site = Site::in_front_of(&origin);
+    site.fetch("GET", "/film", "Range: bytes=0-99").await;
     is_new.store(true, Ordering::Relaxed);
     let whole = site.get("/film").await;
-    assert!(!whole.is_whole || whole.body == old || whole.body == new, "{} bytes of both", whole.body.len());
+    assert!(!whole.is_whole() || whole.body == old || whole.body == new, "{} bytes of both", whole.body.len());
     let again = site.get("/film").await;
-    assert!(again.is_whole && (again.body == old || again.body == new));
+    assert!(again.is_whole() && (again.body == old || again.body == new));
 }
 
 #[tokio::test]
@@ -112,7 +112,7 @@ async fn a_part_that_contradicts_its_own_range_is_not_stored() {
         if request.header("range").is_empty() { right } else { wrong }
     })
     .await;
-    let site = Site::in_front_of(&origin).await;
-    site.fetch(ClientRequest::get("/ten").header("Range", "bytes=0-8")).await;
+    let site = Site::in_front_of(&origin);
+    site.fetch("GET", "/ten", "Range: bytes=0-8").await;
     assert_eq!(site.get("/ten").await.text(), "0123456789");
 }

@@ -1,27 +1,23 @@
 //! Long-lived streams: events, uploads and WebSockets. The proxy neither buffers nor ends them.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{SinkExt, StreamExt, stream};
-use http::Request;
 use http_body_util::{BodyExt, StreamBody};
-use hyper::body::{Frame, Incoming};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
+use hyper::body::Frame;
+use isochrone_proxy::ResponseBody;
 use isochrone_test_origin::{Origin, Reply};
-use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::{WebSocketStream, accept_async, client_async};
 
-use crate::sites::client::{self, ClientRequest, Http2Client, TIMEOUT};
-use crate::sites::site::Site;
+use crate::rig::sockets::{Raw, Site, TIMEOUT, connect_http2};
+use crate::rig::{Client, request};
 
-async fn next_text(body: &mut Incoming) -> String {
+async fn next_text(body: &mut ResponseBody) -> String {
     let frame = tokio::time::timeout(TIMEOUT, body.frame()).await.expect("an event comes at once");
     let data = frame.expect("the stream goes on").expect("the stream has no error").into_data().expect("an event");
     String::from_utf8(data.to_vec()).expect("events are text")
@@ -35,12 +31,12 @@ async fn events_arrive_while_the_stream_is_open() {
             .open_chunks(&["data: 1\n\n", "data: 2\n\n"], Duration::from_millis(300))
     })
     .await;
-    let site = Site::in_front_of(&origin).await;
-    let events = ClientRequest::get("/events").header("Accept-Encoding", "gzip, br").header("Accept", "text/event-stream");
-    let mut http2 = Http2Client::connect(site.address).await;
-    let streams = [client::open(site.address, events.clone()).await, http2.open(events).await];
+    let site = Site::in_front_of(&origin);
+    let events = || request("GET", "/events", "Accept-Encoding: gzip, br\nAccept: text/event-stream");
+    let http2 = connect_http2(&site.listener).await;
+    let streams = [site.open(events()).await, http2.open(events()).await];
     for reply in streams {
-        let mut body = reply.expect("response headers").into_body();
+        let mut body = reply.into_body();
         assert_eq!(next_text(&mut body).await, "data: 1\n\n");
         assert_eq!(next_text(&mut body).await, "data: 2\n\n");
     }
@@ -49,24 +45,18 @@ async fn events_arrive_while_the_stream_is_open() {
 #[tokio::test]
 async fn an_upload_reaches_the_origin_while_it_is_still_being_sent() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let site = Site::with(&format!("http://{}", listener.local_addr().unwrap()), |_| {}).await;
+    let site = Site::with(&format!("http://{}", listener.local_addr().unwrap()), |_| {});
     let (sender, receiver) = mpsc::unbounded_channel::<Bytes>();
     let body = StreamBody::new(stream::unfold(receiver, |mut receiver| async move {
         let piece = receiver.recv().await?;
-        Some((Ok::<_, Infallible>(Frame::data(piece)), receiver))
+        Some((Ok(Frame::data(piece)), receiver))
     }));
-    let (mut client, connection) = http1::handshake(TokioIo::new(TcpStream::connect(site.address).await.unwrap())).await.unwrap();
-    tokio::spawn(connection);
-    let request = Request::post("/upload").header("host", "site.example").body(body).unwrap();
-    let reply = tokio::spawn(client.send_request(request));
+    let reply = tokio::spawn(site.open(request("POST", "/upload", "").map(|_| body.boxed_unsync())));
     let origin = async {
-        let (mut stream, _) = listener.accept().await.unwrap();
-        let mut read = Vec::new();
+        let mut upstream = Raw::over(listener.accept().await.unwrap().0);
         for piece in ["first piece", "second piece", "third piece"] {
             sender.send(Bytes::from_static(piece.as_bytes())).unwrap();
-            while !String::from_utf8_lossy(&read).contains(piece) {
-                assert_ne!(stream.read_buf(&mut read).await.unwrap(), 0, "the upload ended early");
-            }
+            upstream.read_until(piece).await;
         }
     };
     tokio::time::timeout(TIMEOUT, origin).await.expect("no piece is held back");
@@ -93,7 +83,7 @@ async fn echo() -> String {
 }
 
 async fn socket(site: &Site) -> WebSocketStream<TcpStream> {
-    let stream = TcpStream::connect(site.address).await.unwrap();
+    let stream = TcpStream::connect(site.listener.address()).await.unwrap();
     let (socket, _) =
         tokio::time::timeout(TIMEOUT, client_async("ws://site.example/socket", stream)).await.expect("a response").expect("a WebSocket");
     socket
@@ -107,7 +97,7 @@ async fn assert_echo(socket: &mut WebSocketStream<TcpStream>, text: &str) {
 
 #[tokio::test]
 async fn web_sockets_pass_a_route_that_is_cached() {
-    let site = Site::with(&echo().await, |_| {}).await;
+    let site = Site::with(&echo().await, |_| {});
     let mut socket = socket(&site).await;
     for text in ["one", "two", &"long ".repeat(50_000)] {
         assert_echo(&mut socket, text).await;
@@ -116,7 +106,7 @@ async fn web_sockets_pass_a_route_that_is_cached() {
 
 #[tokio::test]
 async fn web_sockets_stay_open_while_routes_are_added() {
-    let site = Site::with(&echo().await, |_| {}).await;
+    let site = Site::with(&echo().await, |_| {});
     let mut sockets = join_all((0..20).map(|_| socket(&site))).await;
     let mut origins = vec![site.spec.clone()];
     for number in 0..20 {

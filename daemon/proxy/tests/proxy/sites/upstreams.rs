@@ -11,12 +11,13 @@ use futures_util::future::BoxFuture;
 use http::StatusCode;
 use isochrone_config::HealthSpec;
 use isochrone_proxy::upstream::{Io, Net, Resolved, SystemNet};
+use isochrone_proxy::{Proxy, ProxyParts};
 use isochrone_test_origin::{Origin, Reply};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-use crate::sites::client::{self, ClientRequest};
-use crate::sites::site::Site;
+use crate::rig::sockets::{Site, TIMEOUT};
+use crate::rig::{Client, site_spec};
 
 #[tokio::test]
 async fn connections_that_the_origin_closes_lose_no_response_and_retry_no_post() {
@@ -25,12 +26,12 @@ async fn connections_that_the_origin_closes_lose_no_response_and_retry_no_post()
         Reply::page("here").close_when_idle(idle)
     })
     .await;
-    let site = Site::in_front_of(&origin).await;
+    let site = Site::in_front_of(&origin);
     let mut posts = 0;
     for number in 0..600 {
         let target = format!("/{number}");
         if number % 3 == 0 {
-            let got = site.fetch(ClientRequest::new("POST", &target).body("order")).await;
+            let got = site.upload("POST", &target, "order").await;
             posts += usize::from(got.status == StatusCode::OK);
             assert!(origin.count(&target) <= 1, "order {number} ran twice");
         } else {
@@ -67,8 +68,8 @@ async fn a_post_is_not_retried_after_an_invalid_http2_response() {
             });
         }
     });
-    let site = Site::with(&url, |_| {}).await;
-    let got = site.fetch(ClientRequest::new("POST", "/order").body("one")).await;
+    let site = Site::with(&url, |_| {});
+    let got = site.upload("POST", "/order", "one").await;
     assert_eq!(got.status, StatusCode::BAD_GATEWAY);
     assert_eq!(orders.load(Ordering::Relaxed), 1);
 }
@@ -76,9 +77,8 @@ async fn a_post_is_not_retried_after_an_invalid_http2_response() {
 #[tokio::test]
 async fn many_slow_requests_at_a_time_meet_no_hidden_limit() {
     let origin = Origin::start(|_| Reply::page("done").after(Duration::from_millis(1000))).await;
-    let site = Site::in_front_of(&origin).await;
-    let responses =
-        futures_util::future::join_all((0..250).map(|number| client::fetch(site.address, ClientRequest::get(&format!("/{number}"))))).await;
+    let site = Site::in_front_of(&origin);
+    let responses = futures_util::future::join_all((0..250).map(|number| site.get(&format!("/{number}")))).await;
     assert!(responses.iter().all(|got| got.status == StatusCode::OK));
 }
 
@@ -91,7 +91,7 @@ async fn reloads_mark_no_upstream_unhealthy() {
         .await;
     let health =
         |path: &str| HealthSpec { path: path.to_owned(), every: Duration::from_secs(5), timeout: Duration::from_secs(2), down: 2, up: 2 };
-    let site = Site::with(&origin.url(), |spec| spec.health = Some(health("/health"))).await;
+    let site = Site::with(&origin.url(), |spec| spec.health = Some(health("/health")));
     for number in 0..50 {
         let mut spec = site.spec.clone();
         spec.transfer.max_fails += number % 2;
@@ -124,10 +124,10 @@ async fn an_upstream_whose_name_moves_is_followed_without_an_error() {
     let first = Origin::start(|_| Reply::page("first")).await;
     let second = Origin::start(|_| Reply::page("second")).await;
     let net = Moving { addresses: [first.address, second.address], looked_up: AtomicUsize::new(0) };
-    let site = Site::over(Arc::new(net), "http://app.example:8080", |_| {}).await;
+    let site = Site::start(site_spec(&["*"], "http://app.example:8080"), |parts| Proxy::new(ProxyParts { net: Arc::new(net), ..parts }));
     let mut seen = BTreeSet::new();
     let began = Instant::now();
-    while seen.len() < 2 && began.elapsed() < client::TIMEOUT {
+    while seen.len() < 2 && began.elapsed() < TIMEOUT {
         let got = site.get("/").await;
         assert_eq!(got.status, StatusCode::OK);
         seen.insert(got.text());

@@ -5,12 +5,8 @@ use std::time::Instant;
 use http::StatusCode;
 use isochrone_test_origin::{Origin, Reply};
 
-use crate::sites::client::{ClientRequest, TIMEOUT};
-use crate::sites::site::Site;
-
-fn accepting(encodings: &str) -> ClientRequest {
-    ClientRequest::get("/").header("Accept-Encoding", encodings)
-}
+use crate::rig::Client;
+use crate::rig::sockets::{Site, TIMEOUT};
 
 /// Long enough to be worth compressing.
 fn article() -> String {
@@ -19,7 +15,7 @@ fn article() -> String {
 
 async fn newspaper() -> (Origin, Site) {
     let origin = Origin::start(|_| Reply::fresh(article()).header("Content-Type", "text/html").header("ETag", "\"1\"")).await;
-    let site = Site::in_front_of(&origin).await;
+    let site = Site::in_front_of(&origin);
     (origin, site)
 }
 
@@ -31,10 +27,10 @@ async fn clients_get_no_encoding_that_only_others_accept() {
         if all.join(",").contains("br") { reply.header("Content-Encoding", "br") } else { reply }
     })
     .await;
-    let site = Site::in_front_of(&origin).await;
-    site.fetch(accepting("gzip").header("Accept-Encoding", "br")).await;
+    let site = Site::in_front_of(&origin);
+    site.fetch("GET", "/", "Accept-Encoding: gzip\nAccept-Encoding: br").await;
     for _ in 0..2 {
-        assert_ne!(site.fetch(accepting("gzip")).await.header("content-encoding"), "br");
+        assert_ne!(site.fetch("GET", "/", "Accept-Encoding: gzip").await.header("content-encoding"), "br");
     }
 }
 
@@ -42,10 +38,10 @@ async fn clients_get_no_encoding_that_only_others_accept() {
 async fn a_page_is_revalidated_in_every_encoding() {
     let (_origin, site) = newspaper().await;
     for encoding in ["br", "gzip", "zstd", "identity"] {
-        let first = site.fetch(accepting(encoding)).await;
+        let first = site.fetch("GET", "/", &format!("Accept-Encoding: {encoding}")).await;
         let etag = first.header("etag").to_owned();
         assert!(!etag.is_empty(), "{encoding} has no ETag");
-        let again = site.fetch(accepting(encoding).header("If-None-Match", &etag)).await;
+        let again = site.fetch("GET", "/", &format!("Accept-Encoding: {encoding}\nIf-None-Match: {etag}")).await;
         assert_eq!(again.status, StatusCode::NOT_MODIFIED, "{encoding} with {etag}");
         assert_eq!(again.header("etag"), etag, "{encoding}");
     }
@@ -56,14 +52,14 @@ async fn text_is_compressed_and_says_that_it_varies() {
     let (_origin, site) = newspaper().await;
     // the first one gets the original while the copy is made
     let began = Instant::now();
-    let mut compressed = site.fetch(accepting("gzip, br")).await;
+    let mut compressed = site.fetch("GET", "/", "Accept-Encoding: gzip, br").await;
     while compressed.header("content-encoding") != "br" {
         assert!(began.elapsed() < TIMEOUT, "it is never compressed");
-        compressed = site.fetch(accepting("gzip, br")).await;
+        compressed = site.fetch("GET", "/", "Accept-Encoding: gzip, br").await;
     }
     assert!(compressed.body.len() < article().len() / 4);
     let plain = site.get("/").await;
-    let unchanged = site.fetch(ClientRequest::get("/").header("If-None-Match", plain.header("etag"))).await;
+    let unchanged = site.fetch("GET", "/", &format!("If-None-Match: {}", plain.header("etag"))).await;
     assert_eq!(unchanged.status, StatusCode::NOT_MODIFIED);
     for (what, got) in [("compressed", compressed), ("plain", plain), ("304", unchanged)] {
         assert!(got.header("vary").to_ascii_lowercase().contains("accept-encoding"), "{what}: {}", got.header("vary"));
@@ -80,7 +76,7 @@ async fn malformed_vary_values_are_harmless() {
         Reply::fresh(format!("page {place}")).header("Vary", &values[place])
     })
     .await;
-    let site = Site::in_front_of(&origin).await;
+    let site = Site::in_front_of(&origin);
     for place in 0..count {
         for _ in 0..2 {
             assert_eq!(site.get(&format!("/{place}")).await.text(), format!("page {place}"));
@@ -92,10 +88,10 @@ async fn malformed_vary_values_are_harmless() {
 async fn each_language_is_stored_as_a_variant() {
     let origin =
         Origin::start(|request| Reply::fresh(format!("in {}", request.header("accept-language"))).header("Vary", "Accept-Language")).await;
-    let site = Site::in_front_of(&origin).await;
+    let site = Site::in_front_of(&origin);
     for turn in 0..2 {
         for language in ["en", "fr", "de"] {
-            let got = site.fetch(ClientRequest::get("/").header("Accept-Language", language)).await;
+            let got = site.fetch("GET", "/", &format!("Accept-Language: {language}")).await;
             assert_eq!((got.text(), got.is_hit()), (format!("in {language}"), turn == 1));
         }
     }

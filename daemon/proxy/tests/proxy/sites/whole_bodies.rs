@@ -1,26 +1,12 @@
 //! Clients get exactly the origin's bytes, on a miss and on a hit. A truncated body is never treated as complete.
 
-use std::io::Read;
 use std::time::{Duration, Instant};
 
 use http::StatusCode;
 use isochrone_test_origin::{Origin, Reply};
 
-use crate::sites::client::{ClientRequest, ClientResponse, TIMEOUT};
-use crate::sites::site::Site;
-
-/// The decoded body.
-fn decoded(got: &ClientResponse) -> Vec<u8> {
-    let mut plain = Vec::new();
-    match got.header("content-encoding") {
-        "" | "identity" => plain.clone_from(&got.body),
-        "gzip" => drop(flate2::read::MultiGzDecoder::new(&got.body[..]).read_to_end(&mut plain).expect("gzip")),
-        "br" => drop(brotli::Decompressor::new(&got.body[..], 4096).read_to_end(&mut plain).expect("brotli")),
-        "zstd" => plain = zstd::decode_all(&got.body[..]).expect("zstd"),
-        other => panic!("unexpected encoding {other}"),
-    }
-    plain
-}
+use crate::rig::Client;
+use crate::rig::sockets::{Site, TIMEOUT};
 
 #[tokio::test]
 async fn bodies_of_every_length_arrive_whole_in_every_encoding() {
@@ -30,12 +16,16 @@ async fn bodies_of_every_length_arrive_whole_in_every_encoding() {
         Reply::fresh(text(length)).header("Content-Type", "text/plain")
     })
     .await;
-    let site = Site::in_front_of(&origin).await;
+    let site = Site::in_front_of(&origin);
     for length in [0, 1, 511, 4095, 4096, 4097, 65_535, 65_536, 65_537, 10 << 20] {
         for encoding in ["br", "gzip", "identity", "zstd"] {
             for from in ["the origin", "the cache"] {
-                let got = site.fetch(ClientRequest::get(&format!("/{length}")).header("Accept-Encoding", encoding)).await;
-                assert!(got.is_whole && decoded(&got) == text(length), "{length} bytes as {encoding} from {from}: {} came", got.body.len());
+                let got = site.fetch("GET", &format!("/{length}"), &format!("Accept-Encoding: {encoding}")).await;
+                assert!(
+                    got.is_whole() && got.decoded().unwrap() == text(length),
+                    "{length} bytes as {encoding} from {from}: {} came",
+                    got.body.len()
+                );
             }
         }
     }
@@ -48,12 +38,12 @@ async fn large_headers_pass_and_are_stored() {
     let origin =
         Origin::start(move |_| (0..10).fold(Reply::fresh("big"), |reply, number| reply.header(&format!("X-Big-{number}"), &line(number))))
             .await;
-    let site = Site::in_front_of(&origin).await;
+    let site = Site::in_front_of(&origin);
     let cookies = format!("a={}; b={}", "x".repeat(20_000), "y".repeat(20_000));
-    let first = site.fetch(ClientRequest::get("/").header("Cookie", &cookies)).await;
+    let first = site.fetch("GET", "/", &format!("Cookie: {cookies}")).await;
     assert_eq!(first.status, StatusCode::OK);
     assert_eq!(origin.last().header("cookie"), cookies);
-    let second = site.fetch(ClientRequest::get("/").header("Cookie", &cookies)).await;
+    let second = site.fetch("GET", "/", &format!("Cookie: {cookies}")).await;
     assert!(second.is_hit());
     for number in 0..10 {
         let name = format!("x-big-{number}");
@@ -77,12 +67,12 @@ async fn a_truncated_response_is_truncated_for_the_client_and_not_stored() {
         _ => Reply::fresh("all of it"),
     })
     .await;
-    let site = Site::in_front_of(&origin).await;
+    let site = Site::in_front_of(&origin);
     for target in ["/length", "/chunks"] {
         let cut = site.get(target).await;
-        assert!(!cut.is_whole, "{target}: {} {}", cut.status, cut.text());
+        assert!(!cut.is_whole(), "{target}: {cut:?}");
         let whole = site.get(target).await;
-        assert!(whole.is_whole, "{target}");
+        assert!(whole.is_whole(), "{target}");
         assert_eq!(whole.text(), "all of it", "{target}");
     }
 }
@@ -94,7 +84,7 @@ async fn bytes_beyond_the_announced_length_reach_no_client() {
         _ => Reply::page("other"),
     })
     .await;
-    let site = Site::in_front_of(&origin).await;
+    let site = Site::in_front_of(&origin);
     assert_eq!(site.get("/long").await.text(), "right");
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert_eq!(site.get("/next").await.text(), "other");
@@ -104,10 +94,10 @@ async fn bytes_beyond_the_announced_length_reach_no_client() {
 #[tokio::test]
 async fn a_body_that_ends_with_its_connection_is_whole() {
     let origin = Origin::start(|_| Reply::status("200 OK").header("Cache-Control", "max-age=60").then("until the end").close()).await;
-    let site = Site::in_front_of(&origin).await;
+    let site = Site::in_front_of(&origin);
     for _ in 0..2 {
         let got = site.get("/").await;
-        assert!(got.is_whole);
+        assert!(got.is_whole());
         assert_eq!(got.text(), "until the end");
     }
 }
@@ -119,10 +109,10 @@ async fn odd_but_valid_chunks_are_understood() {
         Reply::status("200 OK").header("Cache-Control", "max-age=60").header("Transfer-Encoding", "chunked").then(chunks)
     })
     .await;
-    let site = Site::in_front_of(&origin).await;
+    let site = Site::in_front_of(&origin);
     for _ in 0..2 {
         let got = site.get("/").await;
-        assert_eq!((got.is_whole, got.text().as_str()), (true, "hello world"));
+        assert_eq!((got.is_whole(), got.text().as_str()), (true, "hello world"));
     }
 }
 
@@ -138,11 +128,11 @@ async fn a_response_that_stalls_after_its_client_left_is_abandoned() {
         _ => Reply::fresh("whole"),
     })
     .await;
-    let site = Site::with(&origin.url(), |spec| spec.transfer.between_bytes_timeout = Duration::from_millis(500)).await;
+    let site = Site::with(&origin.url(), |spec| spec.transfer.between_bytes_timeout = Duration::from_millis(500));
     let left = tokio::time::timeout(Duration::from_millis(100), site.get("/big")).await;
     assert!(left.is_err(), "the response was complete");
     let began = Instant::now();
-    while site.get("/big").await.text() != "whole" {
+    while site.get("/big").await.body != "whole" {
         assert!(began.elapsed() < TIMEOUT, "the page is stuck on the stalled fill");
     }
 }

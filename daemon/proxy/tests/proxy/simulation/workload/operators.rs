@@ -9,10 +9,10 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use tokio::time::sleep;
 
-use super::Site;
+use super::Simulation;
 use super::page::HOSTS;
 
-impl Site {
+impl Simulation {
     /// Changes pages, also while they are being sent.
     pub(super) async fn edit(self, mut rng: SmallRng, until: Duration) {
         while self.records().now() < until {
@@ -43,7 +43,7 @@ impl Site {
                 (records.next_order(), what)
             };
             let purge = Purge { what, soft: rng.random_bool(0.3) };
-            self.proxy.purge(&purge).await;
+            self.site.proxy.purge(&purge).await;
             let mut records = self.records();
             let now = records.now();
             records.record_purge(purge, began, now);
@@ -56,13 +56,13 @@ impl Site {
             match rng.random_range(0..6) {
                 0 | 1 => self.apply(&mut rng),
                 2 => {
-                    self.origin.set_down(true);
+                    self.site.origin.set_down(true);
                     sleep(Duration::from_millis(rng.random_range(5..15_000))).await;
-                    self.origin.set_down(false);
+                    self.site.origin.set_down(false);
                 }
                 _ => {}
             }
-            let report = self.proxy.report();
+            let report = self.site.proxy.report();
             if report.memory_bytes > report.memory_bytes_max {
                 self.records().fail(&format!("the cache exceeds its memory budget: {report:?}"));
             }
@@ -85,6 +85,6 @@ impl Site {
         if rng.random() {
             spec.hosts.push(format!("new.{}", HOSTS[0]));
         }
-        self.proxy.activate(&[spec].iter().collect()).expect("valid settings");
+        self.site.activate(&spec);
     }
 }

@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom;
 
 use super::page::{Audience, Page, Stamp};
 use super::records::Records;
-use crate::scripted_origin::head;
+use crate::rig::head;
 
 /// Sent after the announced end of a body. A proxy that takes it for the next response would serve it to a client.
 const SMUGGLED: &str = "HTTP/1.1 200 OK\r\ncontent-length: 4\r\nx-smuggled: yes\r\ncache-control: max-age=600\r\n\r\nevil";

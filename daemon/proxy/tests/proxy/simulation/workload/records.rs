@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use http::{HeaderMap, StatusCode};
 use isochrone_proxy::cache::{Purge, PurgeWhat};
 use rand::rngs::SmallRng;
 use tokio::time::Instant;
@@ -10,6 +9,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::page::{Page, Stamp};
 use super::responses::{Behaviour, ENCODED, language};
+use crate::rig::ClientResponse;
 
 /// The site's stale window while the origin is unreachable.
 pub(crate) const ON_DISCONNECT: Duration = Duration::from_secs(20);
@@ -46,26 +46,6 @@ pub(crate) struct ClientRequest {
     pub(crate) at: Duration,
 }
 
-/// How reading a response ended.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum End {
-    /// The body appeared complete.
-    Whole,
-    /// The body was truncated, and the client noticed.
-    Truncated,
-    /// The client disconnected.
-    Left,
-}
-
-/// The response that a client received.
-#[derive(Debug)]
-pub(crate) struct ClientResponse {
-    pub(crate) status: StatusCode,
-    pub(crate) headers: HeaderMap,
-    pub(crate) body: Vec<u8>,
-    pub(crate) end: End,
-}
-
 /// The history of a run. Events are sequential and numbered by `order`.
 pub(crate) struct Records {
     pub(crate) pages: Vec<Page>,
@@ -89,19 +69,8 @@ impl ClientRequest {
     }
 }
 
-impl ClientResponse {
-    pub(crate) fn header(&self, name: &str) -> Option<&str> {
-        self.headers.get(name)?.to_str().ok()
-    }
-
-    /// The `Cache-Status` header.
-    pub(crate) fn cache_status(&self) -> &str {
-        self.header("cache-status").unwrap_or_default()
-    }
-
-    fn number(&self, name: &str) -> Option<usize> {
-        self.header(name)?.parse().ok()
-    }
+fn number(got: &ClientResponse, header: &str) -> Option<usize> {
+    got.header(header).parse().ok()
 }
 
 impl Records {
@@ -180,8 +149,8 @@ impl Records {
             planned.at.as_millis(),
             got.status.as_u16(),
             got.cache_status(),
-            got.header("x-made").unwrap_or("-"),
-            got.header("x-confirmed").unwrap_or("-"),
+            got.find_header("x-made").unwrap_or("-"),
+            got.find_header("x-confirmed").unwrap_or("-"),
             got.body.len(),
             got.end
         );
@@ -205,12 +174,12 @@ impl Records {
     }
 
     fn made(&self, got: &ClientResponse) -> Option<&OriginResponse> {
-        self.responses.get(got.number("x-made")?)
+        self.responses.get(number(got, "x-made")?)
     }
 
     /// The origin's latest response that generated or validated it.
     fn last_validated(&self, got: &ClientResponse) -> Option<&OriginResponse> {
-        let confirmed = got.number("x-confirmed").and_then(|id| self.responses.get(id));
+        let confirmed = number(got, "x-confirmed").and_then(|id| self.responses.get(id));
         self.made(got).into_iter().chain(confirmed).max_by_key(|response| response.order)
     }
 
@@ -219,7 +188,7 @@ impl Records {
         if got.headers.contains_key("x-smuggled") {
             return Err("the excess bytes of one response were served as another".to_owned());
         }
-        if let Some(cookie) = got.header("set-cookie").filter(|cookie| *cookie != format!("owner={}", planned.client)) {
+        if let Some(cookie) = got.find_header("set-cookie").filter(|cookie| *cookie != format!("owner={}", planned.client)) {
             return Err(format!("another client's cookie: {cookie}"));
         }
         let is_expected = match got.status.as_u16() {
@@ -256,12 +225,11 @@ impl Records {
     fn check_body(&self, planned: &ClientRequest, got: &ClientResponse) -> Result<(), String> {
         let (Some(made), true) = (self.made(got), planned.method == "GET" && got.status.is_success()) else { return Ok(()) };
         let is_copy = made.stamp.variant & ENCODED == 0 && got.headers.contains_key("content-encoding");
-        let decoded = if is_copy { decode(got)? } else { None };
-        if is_copy && decoded.is_none() {
+        if is_copy && !got.is_whole() {
             return Ok(());
         }
-        let body = decoded.as_ref().unwrap_or(&got.body);
-        let range = match got.header("content-range") {
+        let body = if is_copy { got.decoded().map_err(|error| format!("a copy that cannot be read: {error}"))? } else { got.body.clone() };
+        let range = match got.find_header("content-range") {
             None => 0..made.length,
             Some(text) => {
                 let parsed = text.strip_prefix("bytes ").and_then(|text| text.split_once('/'));
@@ -274,15 +242,15 @@ impl Records {
                 first..last + 1
             }
         };
-        if let Some(foreign) = made.stamp.foreign(range.start, body) {
+        if let Some(foreign) = made.stamp.foreign(range.start, &body) {
             return Err(format!("mixed bodies: {foreign}"));
         }
         let expected = range.end.saturating_sub(range.start);
-        if got.end == End::Whole && body.len() as u64 != expected {
+        if got.is_whole() && body.len() as u64 != expected {
             return Err(format!("{} bytes of {expected} were delivered as a complete body", body.len()));
         }
-        let announced = got.number("content-length");
-        if got.end == End::Whole && announced.is_some_and(|announced| announced != got.body.len()) {
+        let announced = number(got, "content-length");
+        if got.is_whole() && announced.is_some_and(|announced| announced != got.body.len()) {
             return Err(format!("{announced:?} bytes announced, {} came", got.body.len()));
         }
         Ok(())
@@ -348,19 +316,4 @@ fn purge_matches(what: &PurgeWhat, page: &Page) -> bool {
         PurgeWhat::Tag(tag) => *tag == page.tag || tag == "all-pages",
         PurgeWhat::All(is_all) => *is_all,
     }
-}
-
-/// Decodes the body of a copy that the proxy compressed. `None` if it is incomplete.
-fn decode(got: &ClientResponse) -> Result<Option<Vec<u8>>, String> {
-    if got.end != End::Whole {
-        return Ok(None);
-    }
-    let mut body = Vec::new();
-    let read = match got.header("content-encoding").unwrap_or_default() {
-        "gzip" => std::io::Read::read_to_end(&mut flate2::read::GzDecoder::new(&*got.body), &mut body).map(drop),
-        "zstd" => zstd::stream::copy_decode(&*got.body, &mut body),
-        "br" => brotli::BrotliDecompress(&mut &*got.body, &mut body),
-        other => return Err(format!("unknown encoding: {other}")),
-    };
-    read.map(|()| Some(body)).map_err(|error| format!("a copy that cannot be read: {error}"))
 }

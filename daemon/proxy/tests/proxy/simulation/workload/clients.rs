@@ -1,24 +1,24 @@
 //! Simulated clients, which send varied requests, read slowly and disconnect.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 
-use http::{Request, Response, Version};
-use http_body_util::BodyExt;
-use isochrone_proxy::{ClientInfo, NoInterim, ResponseBody, body};
+use isochrone_proxy::front::SimpleRequest;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use tokio::time::{sleep, timeout};
 
-use super::Site;
-use super::fast_path::fast_path;
-use super::records::{ClientRequest, ClientResponse, End};
+use super::Simulation;
+use super::records::ClientRequest;
+use crate::rig::memory::Site;
+use crate::rig::{Client, ClientResponse, read, read_paced, request_to};
 
 /// Every request ends within this time, whatever the origin does. The worst case waits on a cache lock, then fetches the longest body
 /// itself.
 const ENDED_WITHIN: Duration = Duration::from_secs(120);
+
+/// Headers that exclude a request from the fast path.
+const NOT_SIMPLE: [&str; 4] = ["authorization", "cache-control", "range", "if-range"];
 
 /// How a response is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,7 +44,7 @@ impl Reading {
     }
 }
 
-impl Site {
+impl Simulation {
     /// A client that keeps sending requests until `until`.
     pub(crate) async fn run_client(self, client: u16, mut rng: SmallRng, until: Duration) {
         let mut validators = vec![None; self.records().pages.len()];
@@ -57,7 +57,7 @@ impl Site {
             let reading = Reading::any(&mut rng);
             if let Some(got) = self.fetch(&planned, reading).await {
                 let validator = [("etag", "if-none-match"), ("last-modified", "if-modified-since")];
-                let validator = validator.into_iter().find_map(|(name, condition)| Some((condition, got.header(name)?.to_owned())));
+                let validator = validator.into_iter().find_map(|(name, condition)| Some((condition, got.find_header(name)?.to_owned())));
                 validators[planned.page] = validator.filter(|_| got.status == 200).or(validators[planned.page].take());
             }
         }
@@ -136,46 +136,42 @@ impl Site {
             let page = &self.records().pages[planned.page];
             (page.host, page.path.clone())
         };
-        let request = Request::builder().method(planned.method).uri(&path).header("host", host);
-        let request = planned.headers.iter().fold(request, |request, (name, value)| request.header(*name, value));
-        let address = IpAddr::V4(Ipv4Addr::new(192, 0, 2, planned.client as u8));
-        let peer = SocketAddr::new(address, 40_000);
-        let client_info =
-            ClientInfo { peer, client: address, is_tls: false, server_name: None, version: Version::HTTP_11, interim: Arc::new(NoInterim) };
-        if let Some(got) = fast_path(&self.proxy, planned, (host, &path), &client_info) {
+        let site = self.site.for_address(&format!("192.0.2.{}", planned.client));
+        if let Some(got) = fast_path(&site, planned, host, &path) {
             return Some((got, 0));
         }
-        let pending = self.proxy.handle(request.body(body::empty()).expect("a request"), client_info);
+        let headers: String = planned.headers.iter().map(|(name, value)| format!("{name}: {value}\n")).collect();
+        let pending = site.open(request_to(host, planned.method, &path, &headers));
         let response = match reading {
             Reading::GivesUp(millis) => timeout(Duration::from_millis(millis), pending).await.ok()?,
             _ => pending.await,
         };
-        let got = read(response, reading).await;
-        let posted = got.header("x-posted").and_then(|order| order.parse().ok()).unwrap_or_default();
+        let got = match reading {
+            Reading::Slow(millis) => read_paced(response, Duration::from_millis(millis), usize::MAX).await,
+            Reading::Leaves(frames) => read_paced(response, Duration::ZERO, frames).await,
+            Reading::Quick | Reading::GivesUp(_) => read(response).await,
+        };
+        let posted = got.find_header("x-posted").and_then(|order| order.parse().ok()).unwrap_or_default();
         Some((got, posted))
     }
 }
 
-async fn read(response: Response<ResponseBody>, reading: Reading) -> ClientResponse {
-    let (head, mut body) = response.into_parts();
-    let mut got = ClientResponse { status: head.status, headers: head.headers, body: Vec::new(), end: End::Whole };
-    let mut pieces = 0;
-    loop {
-        if reading == Reading::Leaves(pieces) {
-            got.end = End::Left;
-            return got;
-        }
-        match body.frame().await {
-            None => return got,
-            Some(Err(_)) => {
-                got.end = End::Truncated;
-                return got;
-            }
-            Some(Ok(frame)) => got.body.extend_from_slice(frame.data_ref().map_or(&[], |data| data)),
-        }
-        pieces += 1;
-        if let Reading::Slow(millis) = reading {
-            sleep(Duration::from_millis(millis)).await;
-        }
+/// Tries the fast path if the request is simple, as the listener does.
+fn fast_path(site: &Site, planned: &ClientRequest, host: &str, target: &str) -> Option<ClientResponse> {
+    if planned.method == "POST" || NOT_SIMPLE.iter().any(|name| planned.header(name).is_some()) {
+        return None;
     }
+    let header = |name| planned.header(name).map(str::as_bytes);
+    let mut headers = vec![httparse::Header { name: "host", value: host.as_bytes() }];
+    headers.extend(planned.headers.iter().map(|(name, value)| httparse::Header { name, value: value.as_bytes() }));
+    site.fast_path(&SimpleRequest {
+        is_head: planned.method == "HEAD",
+        target,
+        host: host.as_bytes(),
+        accept_encoding: header("accept-encoding"),
+        cookie: header("cookie"),
+        if_none_match: header("if-none-match"),
+        if_modified_since: header("if-modified-since"),
+        fields: &headers,
+    })
 }

@@ -9,7 +9,6 @@
 //! First faults are injected, and every response is checked against what the origin sent. Then the faults stop, and hits must resume.
 
 mod clients;
-mod fast_path;
 mod operators;
 mod page;
 mod records;
@@ -20,25 +19,21 @@ use std::fmt;
 use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
-use isochrone_config::{OriginSpec, RouteSpec, UpstreamSpec};
-use isochrone_ident::{WallMicros, lock};
+use isochrone_config::{OriginSpec, RouteSpec};
+use isochrone_ident::lock;
 use isochrone_proxy::cache::CacheOptions;
-use isochrone_proxy::route::TableSettings;
 use isochrone_proxy::{NoObserver, Proxy, ProxyParts};
-use isochrone_test_origin::Origin;
 use rand::RngExt;
-use tokio::runtime::{Builder, Handle};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
-use crate::scripted_origin::OriginNet;
 use clients::Reading;
 use page::Page;
 use records::{ClientRequest, ON_DISCONNECT, Records};
 use responses::{Behaviour, seeded_rng};
 
-/// The start time of all runs: 2026-01-01.
-const BEGINNING: u64 = 1_767_225_600_000_000;
+use crate::rig::memory::{Site, in_virtual_time};
+use crate::rig::{MemoryOrigin, site_spec};
 
 /// After this long, all refresh pauses and uncacheable markers have expired.
 const HEALED_AFTER: Duration = Duration::from_secs(200);
@@ -98,11 +93,10 @@ pub(crate) fn again(plan: Plan) -> String {
     format!("cargo sim-proxy --first {seed} --seconds {} --trace", time.as_secs())
 }
 
-/// The site.
+/// One run.
 #[derive(Clone)]
-struct Site {
-    proxy: Proxy,
-    origin: Origin,
+struct Simulation {
+    site: Site,
     records: Arc<Mutex<Records>>,
     is_deterministic: bool,
 }
@@ -124,31 +118,17 @@ fn count_panics() {
     PANICS.set(0);
 }
 
-#[allow(unexpected_cfgs, reason = "tokio_unstable is tokio's own")]
-fn seeded(seed: u64) -> Builder {
-    let builder = Builder::new_current_thread();
-    #[cfg(tokio_unstable)]
-    let builder = {
-        let mut builder = builder;
-        builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
-        builder
-    };
-    let _ = seed;
-    builder
-}
-
 /// Runs a plan on this thread.
 pub(crate) fn run(plan: Plan) -> Outcome {
     count_panics();
-    let runtime = seeded(plan.seed).enable_time().start_paused(true).build().expect("a runtime");
-    let mut outcome = runtime.block_on(async { Site::new(plan).run(plan).await });
+    let mut outcome = in_virtual_time(plan.seed, async { Simulation::new(plan).run(plan).await });
     if PANICS.get() > 0 {
         outcome.violations.push(format!("{} panics, see above", PANICS.get()));
     }
     outcome
 }
 
-impl Site {
+impl Simulation {
     fn new(plan: Plan) -> Self {
         let mut random = seeded_rng(plan.seed, 1);
         let count = random.random_range(3..12);
@@ -159,19 +139,11 @@ impl Site {
         records.is_shown = plan.is_shown;
         let records = Arc::new(Mutex::new(records));
         let at_origin = records.clone();
-        let origin = Origin::new(move |seen| lock(&at_origin).respond(seen));
-        let began = Instant::now();
+        let origin = MemoryOrigin::start(Box::new(move |seen| lock(&at_origin).respond(seen)));
         let memory_bytes = if plan.is_deterministic() { 64 << 20 } else { random.random_range(1..16) << 20 };
-        let proxy = Proxy::new(ProxyParts {
-            wall: Arc::new(move || WallMicros(BEGINNING + u64::try_from(began.elapsed().as_micros()).expect("a short run"))),
-            net: Arc::new(OriginNet(origin.clone())),
-            seed: plan.seed,
-            background: Handle::current(),
-            cache: CacheOptions { memory_bytes, variants_max: 8, ..CacheOptions::default() },
-            table: TableSettings::default(),
-            observer: Arc::new(NoObserver),
-        });
-        Self { proxy, origin, records, is_deterministic: plan.is_deterministic() }
+        let cache = CacheOptions { memory_bytes, variants_max: 8, ..CacheOptions::default() };
+        let site = Site::start(&origin, |parts| Proxy::new(ProxyParts { seed: plan.seed, cache, observer: Arc::new(NoObserver), ..parts }));
+        Self { site, records, is_deterministic: plan.is_deterministic() }
     }
 
     fn records(&self) -> std::sync::MutexGuard<'_, Records> {
@@ -196,8 +168,8 @@ impl Site {
 
     /// Stops the faults, then checks that the current version of each shareable page is served from the cache and that nothing has leaked.
     async fn heal(&self) {
-        self.origin.set_down(false);
-        self.proxy.activate(&[self.spec()].iter().collect()).expect("valid settings");
+        self.site.origin.set_down(false);
+        self.site.activate(&self.spec());
         self.records().behaviour = Behaviour { faults: 0.0, is_slow: false };
         sleep(HEALED_AFTER).await;
         let pages = self.records().pages.clone();
@@ -222,7 +194,7 @@ impl Site {
             }
         }
         sleep(HEALED_AFTER).await;
-        let report = self.proxy.report();
+        let report = self.site.proxy.report();
         if report.reserved_bytes != 0 {
             self.records().fail(&format!("memory is still reserved for finished bodies: {report:?}"));
         }
@@ -230,11 +202,8 @@ impl Site {
 
     fn spec(&self) -> OriginSpec {
         let mut spec = OriginSpec {
-            name: "site".to_owned(),
-            hosts: page::HOSTS.map(str::to_owned).to_vec(),
-            upstreams: vec![UpstreamSpec { url: "http://origin.internal:80".to_owned(), weight: 1, backup: false }],
             route: RouteSpec { compress: Some(!self.is_deterministic), stale_on_disconnect: Some(ON_DISCONNECT), ..RouteSpec::default() },
-            ..OriginSpec::default()
+            ..site_spec(&page::HOSTS, "http://origin.internal:80")
         };
         spec.transfer.first_byte_timeout = Duration::from_secs(8);
         spec.transfer.between_bytes_timeout = Duration::from_secs(5);
