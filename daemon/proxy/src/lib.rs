@@ -14,6 +14,10 @@
 //!
 //! A proxy works alone until [`Proxy::join`].
 
+// The rig names this crate as the integration tests do.
+#[cfg(test)]
+extern crate self as isochrone_proxy;
+
 pub mod account;
 pub mod body;
 pub mod cache;
@@ -30,6 +34,9 @@ mod pipeline;
 pub mod planted;
 mod redaction;
 mod rendezvous;
+#[cfg(test)]
+#[path = "../tests/rig/mod.rs"]
+mod rig;
 pub mod route;
 mod service_client;
 pub mod upstream;

@@ -3,16 +3,17 @@
 use std::sync::Arc;
 
 use http::uri::Scheme;
-use isochrone_config::{OriginSpec, UpstreamSpec};
+use isochrone_config::OriginSpec;
 use isochrone_ident::WallMicros;
+use isochrone_test_origin::Reply;
 
 use super::super::{Cache, CacheOptions, Content, DiskOptions, Object, Purge, PurgeBatch, PurgeWhat};
 use super::CacheFiles;
 use super::simulated::SimulatedFiles;
-use crate::account::Ledger;
-use crate::route::{CacheKey, TableSettings};
-use crate::upstream::SystemNet;
-use crate::{ClientInfo, NoInterim, Proxy, ProxyParts};
+use crate::rig::memory::Site;
+use crate::rig::{Client, MemoryOrigin, request_to, site_spec};
+use crate::route::CacheKey;
+use crate::{Proxy, ProxyParts};
 
 /// `/kept`, `/long`, `/purged`, `/old/1` and `/film` of `shop.example`, and the last slice of `/film`.
 const PAGES: &str = "\
@@ -124,36 +125,16 @@ async fn status_after_upgrade(only_scheme: Option<Scheme>, path: &str) -> u16 {
     for (name, bytes) in released_contents() {
         std::fs::write(folder.path().join(name), bytes).expect("written");
     }
-    let proxy = Proxy::new(ProxyParts {
-        // A minute after the files were written.
-        wall: Arc::new(|| WallMicros(1_798_259_963_000_000)),
-        net: Arc::new(SystemNet::from_system()),
-        seed: 1,
-        background: tokio::runtime::Handle::current(),
-        cache: CacheOptions { disk: Some(DiskOptions { folder: folder.path().into(), bytes_max: 1 << 30 }), ..CacheOptions::default() },
-        table: TableSettings::default(),
-        observer: Arc::new(Ledger::new(None)),
-    });
-    let upstreams = vec![UpstreamSpec { url: "http://127.0.0.1:1".to_owned(), weight: 1, backup: false }];
-    proxy
-        .activate(
-            &[OriginSpec { name: "shop".to_owned(), hosts: vec!["*".to_owned()], upstreams, ..OriginSpec::default() }].iter().collect(),
-        )
-        .expect("valid");
+    // A minute after the files were written.
+    let wall = Arc::new(|| WallMicros(1_798_259_963_000_000));
+    let cache = CacheOptions { disk: Some(DiskOptions { folder: folder.path().into(), bytes_max: 1 << 30 }), ..CacheOptions::default() };
+    let origin = MemoryOrigin::start(Box::new(|_| Reply::hang_up()));
+    let site = Site::start(&origin, |parts| Proxy::new(ProxyParts { wall, cache, ..parts }));
+    site.activate(&OriginSpec { name: "shop".to_owned(), ..site_spec(&["*"], "http://origin.internal") });
     if let Some(scheme) = only_scheme {
-        proxy.serve_only(scheme);
+        site.proxy.serve_only(scheme);
     }
-    let request = http::Request::get(path).header("host", "shop.example").header("cache-control", "only-if-cached");
-    let peer = std::net::SocketAddr::from(([192, 0, 2, 7], 40_000));
-    let client = ClientInfo {
-        peer,
-        client: peer.ip(),
-        is_tls: false,
-        server_name: None,
-        version: http::Version::HTTP_11,
-        interim: Arc::new(NoInterim),
-    };
-    proxy.handle(request.body(crate::body::empty()).expect("a request"), client).await.status().as_u16()
+    site.send(request_to("shop.example", "GET", path, "cache-control: only-if-cached")).await.status.as_u16()
 }
 
 #[tokio::test]

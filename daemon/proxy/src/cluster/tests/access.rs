@@ -4,8 +4,7 @@ use tokio::time::sleep;
 
 use super::ms;
 use super::world::{World, numbered};
-
-const REQUEST: &str = "GET / HTTP/1.1\r\nHost: shop.example\r\n\r\n";
+use crate::rig::Client;
 
 #[tokio::test(start_paused = true)]
 async fn a_rate_limit_applies_per_daemon_or_cluster_wide() {
@@ -27,7 +26,7 @@ async fn a_rate_limit_applies_per_daemon_or_cluster_wide() {
             sleep(ms(pause_ms)).await;
         }
         assert!(expected.contains(&passed), "{more}: {passed}");
-        assert_eq!(world.send(0, "203.0.113.2", REQUEST).await.status, 200);
+        assert_eq!(world.site(0).for_address("203.0.113.2").get("/").await.status, 200);
     }
 }
 
@@ -39,6 +38,7 @@ async fn denied_addresses_get_no_hit_and_the_last_read_of_a_set_applies() {
     for (set, status) in sets {
         world.state().denied = set;
         sleep(ms(300)).await;
-        assert_eq!((world.get(0, "/").await.status, world.send(0, "198.51.100.7", REQUEST).await.status), (status, 403));
+        assert_eq!(world.get(0, "/").await.status, status);
+        assert_eq!(world.site(0).for_address("198.51.100.7").get("/").await.status, 403);
     }
 }

@@ -1,21 +1,19 @@
 //! A daemon that cannot reach the origin, and the health check of a site.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
 use isochrone_test_origin::Reply;
 use tokio::time::sleep;
 
 use super::ms;
-use super::world::{CLIENT, World, numbered, ok};
+use super::world::{World, numbered, ok};
 use crate::internal::{DaemonHealth, report_daemon_health};
-
-const POST: &str = "POST /form HTTP/1.1\r\nHost: shop.example\r\n\r\n";
+use crate::rig::Client;
 
 fn set_route(world: &World, daemons: &[usize], exists: bool) {
     for daemon in daemons {
-        world.state().daemons[*daemon].lacks_route.store(!exists, Ordering::Relaxed);
+        world.site(*daemon).set_route(exists);
     }
 }
 
@@ -26,7 +24,7 @@ async fn health(world: &World) -> Vec<u16> {
     check().await;
     // A slow verdict is for the next request.
     sleep(ms(4000)).await;
-    check().await.iter().map(|response| response.status).collect()
+    check().await.iter().map(|response| response.status.as_u16()).collect()
 }
 
 fn closing(reply: Reply) -> Reply {
@@ -44,7 +42,7 @@ async fn a_region_without_a_route_to_the_origin_goes_through_another_until_it_ha
     let world = World::new(6, "", script).await;
     let time_post = async || {
         let began = tokio::time::Instant::now();
-        assert_eq!(world.send(1, CLIENT, POST).await.status, 200);
+        assert_eq!(world.site(1).fetch("POST", "/form", "").await.status, 200);
         began.elapsed()
     };
     let direct = time_post().await;
@@ -67,14 +65,14 @@ async fn a_lost_tunnel_is_not_taken_for_the_end_of_a_response() {
     let world = World::new(2, "", move |_| endless.clone()).await;
     set_route(&world, &[1], false);
     // With credentials it skips the home daemon.
-    let request = "GET / HTTP/1.1\r\nHost: shop.example\r\nAuthorization: Basic YTpi\r\n\r\n";
-    assert_eq!(world.send(1, CLIENT, request).await.text(), "firstsecond");
+    let fetch = || world.site(1).fetch("GET", "/", "Authorization: Basic YTpi");
+    assert_eq!(fetch().await.text(), "firstsecond");
     let partition = async {
         sleep(ms(1000)).await;
         world.partition(1);
     };
-    let (response, ()) = tokio::join!(biased; world.send(1, CLIENT, request), partition);
-    assert_eq!((response.status, response.body), (200, None));
+    let (response, ()) = tokio::join!(biased; fetch(), partition);
+    assert_eq!((response.status.as_u16(), response.is_whole()), (200, false));
 }
 
 #[tokio::test(start_paused = true)]
@@ -83,7 +81,7 @@ async fn the_health_check_withdraws_a_daemon_only_if_another_does_better() {
     assert_eq!(health(&world).await, [200, 200, 200]);
     assert_eq!(world.get(0, "other.example/.well-known/isochrone/health").await.status, 421);
     set_route(&world, &[1], false);
-    assert_eq!(world.send(1, CLIENT, POST).await.status, 502, "this site takes no detour");
+    assert_eq!(world.site(1).fetch("POST", "/form", "").await.status, 502, "this site takes no detour");
     assert_eq!(health(&world).await, [200, 503, 200]);
     set_route(&world, &[0, 2], false);
     assert_eq!(health(&world).await, [200, 200, 200], "the origin is down for all");

@@ -1,9 +1,6 @@
 //! The simulated replacements for a daemon's mesh and store.
 
-use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,7 +13,6 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::ms;
 use super::world::World;
 use crate::cluster::{CacheMember, CachePeers, PeerChannel, PeerFault};
-use crate::upstream::{Io, MemoryNet, Net, Resolved};
 
 const REGIONS: [&str; 3] = ["us-east", "eu-west", "ap-northeast"];
 
@@ -40,7 +36,7 @@ pub(super) struct DaemonRun {
 impl DaemonRun {
     pub(super) fn is_running(&self) -> bool {
         let daemon = &self.world.state().daemons[self.me];
-        daemon.starts == self.start && daemon.proxy.is_some()
+        daemon.starts == self.start && daemon.site.is_some()
     }
 
     /// The latency of a message, or `None` if it is lost.
@@ -72,7 +68,7 @@ impl CachePeers for DaemonRun {
 
     fn reachable_incarnation(&self, member: NodeId) -> Option<Incarnation> {
         let (state, to) = (self.world.state(), member.0 as usize);
-        let is_up = state.daemons[to].proxy.is_some() || state.daemons[to].has_no_cache;
+        let is_up = state.daemons[to].site.is_some() || state.daemons[to].has_no_cache;
         (is_up && !state.partitions.contains(&(self.me, to))).then_some(Incarnation(state.daemons[to].starts))
     }
 
@@ -124,25 +120,6 @@ impl CachePeers for DaemonRun {
 
     fn read_set(&self, _: &str) -> BoxFuture<'static, Option<Vec<Bytes>>> {
         Box::pin(std::future::ready(self.world.state().denied.clone()))
-    }
-}
-
-/// One machine's way to the origin.
-pub(super) struct MachineNet {
-    pub(super) net: MemoryNet,
-    pub(super) lacks_route: Arc<AtomicBool>,
-}
-
-impl Net for MachineNet {
-    fn resolve(&self, name: &str) -> BoxFuture<'static, io::Result<Resolved>> {
-        self.net.resolve(name)
-    }
-
-    fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
-        if self.lacks_route.load(Ordering::Relaxed) {
-            return Box::pin(std::future::ready(Err(io::ErrorKind::NetworkUnreachable.into())));
-        }
-        self.net.connect(to)
     }
 }
 

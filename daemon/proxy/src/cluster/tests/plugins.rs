@@ -5,7 +5,8 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::ms;
-use super::world::{CLIENT, World, ok, origin, parsed};
+use super::world::{CLIENT, World, ok, origin};
+use crate::rig::{Client, request_to};
 
 const CMS: &str = "192.0.2.5";
 /// The key is `test`.
@@ -48,15 +49,15 @@ async fn world(preset: &str) -> Arc<World> {
 /// Returns the response's status, and its `Isochrone-Purge` header or its body.
 async fn send(world: &World, client: &str, (line, host, rest, _): PluginCase<'_>) -> (u16, String) {
     let (headers, body) = rest.split_once("\n\n").unwrap_or((rest, ""));
-    let headers: String = headers.lines().flat_map(|line| [line, "\r\n"]).collect();
-    let request = format!("{line} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n{body}");
+    let (method, target) = line.split_once(' ').unwrap();
+    let request = request_to(host, method, target, headers);
     if host == API {
-        let (head, body) = parsed(&request);
-        let response = crate::compat::handle(&world.proxy(0), &head, body, false).await;
+        let (head, _) = request.into_parts();
+        let response = crate::compat::handle(&world.proxy(0), &head, body.as_bytes(), false).await;
         return (response.status().as_u16(), format!("{:?} {}", response.headers().get("isochrone-purge"), response.body()));
     }
-    let got = world.send(0, client, &request).await;
-    (got.status, format!("{:?} {}", got.headers.get("isochrone-purge"), got.text()))
+    let got = world.site(0).for_address(client).send(request).await;
+    (got.status.as_u16(), format!("{:?} {}", got.headers.get("isochrone-purge"), got.text()))
 }
 
 /// For each region, the letters of the pages that the origin generated after its first `count` requests.

@@ -22,6 +22,7 @@ use super::world::{Machine, OPTIONS, World, in_halves};
 use crate::cache::{Purge, PurgeWhat};
 use crate::cluster::ClusterOptions;
 use crate::planted::PlantedBug;
+use crate::rig::memory::in_virtual_time;
 
 /// The first half have a lifetime of an hour. The others have one of a second, are served stale while they are revalidated, and change
 /// their tags.
@@ -94,7 +95,7 @@ impl Simulation {
     async fn check(&self, daemon: usize, page: usize, version: u64, is_healed: bool) {
         let Some((daemon_run, _)) = self.world.running(daemon) else { return };
         let got = self.world.get(daemon, &path(page)).await;
-        let is_current = || got.status == 200 && got.body.as_ref().map_or(!is_healed, |_| got.text().parse::<u64>().unwrap() >= version);
+        let is_current = || got.status == 200 && if got.is_whole() { got.text().parse::<u64>().unwrap() >= version } else { !is_healed };
         let is_right =
             if got.has_cache_status("isolated") { !is_healed && got.status == if self.refuses { 503 } else { 200 } } else { is_current() };
         self.history().checked += u64::from(version > 0 && !got.has_cache_status("isolated"));
@@ -218,13 +219,8 @@ impl Simulation {
 }
 
 /// Returns the violations of a run, and how many responses were checked against a purge.
-#[allow(unexpected_cfgs, reason = "tokio_unstable is tokio's own")]
 fn run(seed: u64, is_sparse: bool) -> (Vec<String>, u64) {
-    let mut builder = tokio::runtime::Builder::new_current_thread();
-    // Without it, tokio wakes the receivers of a watch channel in an order that differs between runs.
-    #[cfg(tokio_unstable)]
-    builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
-    builder.enable_all().start_paused(true).build().unwrap().block_on(simulate(seed, is_sparse))
+    in_virtual_time(seed, simulate(seed, is_sparse))
 }
 
 async fn simulate(seed: u64, is_sparse: bool) -> (Vec<String>, u64) {

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use super::world::{CLIENT, World, ok};
+use super::world::{World, ok};
 use crate::cache::{PurgeBatch, PurgeWhat};
+use crate::rig::Client;
 
 const CMS: &str = "192.0.2.5";
 
@@ -15,10 +16,6 @@ async fn wordpress() -> Arc<World> {
     world("preset = 'wordpress'\npurge = { clients = '192.0.2.5' }").await
 }
 
-fn request(line: &str, headers: &str) -> String {
-    format!("{line} HTTP/1.1\r\nHost: shop.example\r\n{headers}\r\n")
-}
-
 fn resolved(world: &World, what: PurgeWhat) -> PurgeBatch {
     let table = world.proxy(0).table();
     table.resolve_purge(vec![what], false, &table.all_rights()).expect("a valid purge")
@@ -27,16 +24,16 @@ fn resolved(world: &World, what: PurgeWhat) -> PurgeBatch {
 #[tokio::test(start_paused = true)]
 async fn the_receipt_says_how_the_purge_was_read() {
     let world = wordpress().await;
-    let many = format!("xkey: {}\r\n", (0..100).map(|tag| format!("{tag} ")).collect::<String>());
+    let many = format!("xkey: {}", (0..100).map(|tag| format!("{tag} ")).collect::<String>());
     let cases = [
-        ("PURGE /a?z=1&b=%7e", "", "url shop.example/a?b=~&z=1"),
-        ("PURGE /purge/", "", "url shop.example/, url shop.example/purge/"),
-        ("SOFTPURGE /a/.*", "", "prefix shop.example/a/ (soft)"),
-        ("PURGE /purgeall", "", "everything in origin shop.example"),
-        ("PURGE /", many.as_str(), "tag 0, tag 1, tag 2, tag 3, tag 4, tag 5, tag 6, tag 7 and 92 more in origin shop.example"),
+        ("PURGE", "/a?z=1&b=%7e", "", "url shop.example/a?b=~&z=1"),
+        ("PURGE", "/purge/", "", "url shop.example/, url shop.example/purge/"),
+        ("SOFTPURGE", "/a/.*", "", "prefix shop.example/a/ (soft)"),
+        ("PURGE", "/purgeall", "", "everything in origin shop.example"),
+        ("PURGE", "/", many.as_str(), "tag 0, tag 1, tag 2, tag 3, tag 4, tag 5, tag 6, tag 7 and 92 more in origin shop.example"),
     ];
-    for (line, headers, read_as) in cases {
-        let got = world.send(0, CMS, &request(line, headers)).await;
+    for (method, target, headers, read_as) in cases {
+        let got = world.site(0).for_address(CMS).fetch(method, target, headers).await;
         assert_eq!(got.headers["isochrone-purge-read-as"], read_as);
         assert_eq!(got.text(), format!("purged\nread as: {read_as}\n"));
     }
@@ -47,14 +44,12 @@ async fn the_receipt_says_how_the_purge_was_read() {
 #[tokio::test(start_paused = true)]
 async fn a_post_named_purge_can_be_read() {
     let (open, closed) = (wordpress().await, world("preset = 'wordpress'").await);
-    for (world, line, headers) in
-        [(&closed, "GET /purge/feed/", ""), (&open, "GET /purge/", ""), (&open, "GET /purge/2/", "Accept: text/html,*/*\r\n")]
-    {
-        let got = world.send(0, CLIENT, &request(line, headers)).await;
-        assert!(got.status == 200 && got.has_cache_status("stored"), "{line}: {}", got.status);
+    for (world, target, headers) in [(&closed, "/purge/feed/", ""), (&open, "/purge/", ""), (&open, "/purge/2/", "Accept: text/html,*/*")] {
+        let got = world.site(0).fetch("GET", target, headers).await;
+        assert!(got.status == 200 && got.has_cache_status("stored"), "{target}: {}", got.status);
         assert!(!got.headers.contains_key("purge-cache-tags"));
     }
-    assert!(open.send(0, CMS, &request("GET /purge/", "")).await.headers.contains_key("isochrone-purge"));
+    assert!(open.site(0).for_address(CMS).get("/purge/").await.headers.contains_key("isochrone-purge"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,10 +5,12 @@ use tokio::time::{Instant, sleep};
 
 use super::ms;
 use super::network::one_way;
-use super::world::{CLIENT, World, numbered, ok};
+use super::world::{World, numbered, ok};
 use crate::cache::{Purge, PurgeBatch, PurgeWhat, UrlPattern};
 use crate::cluster::{PurgeReceipt, RegionPurged};
 use crate::planted::PlantedBug;
+use crate::rig::Client;
+use crate::rig::memory::in_virtual_time;
 
 fn applied(receipt: &PurgeReceipt) -> (usize, usize, bool) {
     (receipt.regions.iter().filter(|region| region.is_applied()).count(), receipt.regions.len(), receipt.is_settled)
@@ -58,13 +60,13 @@ async fn u3_a_daemon_that_starts_from_its_disk_catches_up_before_it_serves_and_k
     world.crash(2);
     world.purge_tag(0, "/a").await;
     world.start(2);
-    assert_eq!((world.get(2, "/a").await.text(), world.get(2, "/b").await.text()), ("3", "2"));
+    assert_eq!([world.get(2, "/a").await.text(), world.get(2, "/b").await.text()], ["3", "2"]);
 }
 
 #[test]
 fn u8_a_purge_that_only_restarted_daemons_know_costs_a_peer_no_other_entry() {
     let entries_after = || {
-        tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap().block_on(async {
+        in_virtual_time(1, async {
             let world = World::new(3, "", numbered).await;
             world.get(2, "/a").await;
             world.get(2, "/b").await;
@@ -90,7 +92,7 @@ async fn m13_a_stopping_daemon_delivers_the_purges_that_it_accepted_and_refuses_
     drop(world.proxy(0).begin_purge(purge()).expect("it accepts purges"));
     world.proxy(0).close_purges().await;
     assert!(!world.proxy(0).accepts_purges() && world.proxy(0).begin_purge(purge()).is_none());
-    assert_eq!(world.send(0, CLIENT, "PURGE /a HTTP/1.1\r\nHost: shop.example\r\n\r\n").await.status, 503);
+    assert_eq!(world.site(0).fetch("PURGE", "/a", "").await.status, 503);
     world.crash(0);
     assert_eq!(world.get(1, "/a").await.text(), "2");
 }
@@ -129,7 +131,7 @@ async fn daemons_without_a_cache_are_not_waited_for() {
         world.state().daemons[daemon].has_no_cache = true;
     }
     sleep(ms(10_000)).await;
-    assert_eq!((applied(&world.purge_tag(0, "a").await), world.get(0, "/").await.status), ((1, 1, true), 200));
+    assert_eq!((applied(&world.purge_tag(0, "a").await), world.get(0, "/").await.status.as_u16()), ((1, 1, true), 200));
 }
 
 #[tokio::test(start_paused = true)]

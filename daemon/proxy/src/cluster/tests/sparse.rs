@@ -9,16 +9,14 @@ use tokio::time::sleep;
 use super::ms;
 use super::world::{OPTIONS, World, numbered};
 use crate::planted::PlantedBug;
+use crate::rig::Client;
+use crate::rig::memory::in_virtual_time;
 
 async fn sparse_world(daemons: usize) -> Arc<World> {
     let world = World::new(daemons, "shield = false", numbered).await;
     world.state().is_sparse = true;
     sleep(2 * OPTIONS.lease).await;
     world
-}
-
-fn in_virtual_time<T>(scenario: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(scenario)
 }
 
 /// Whether `reader` still serves a page, without saying that it is isolated, after a purge at `purger` has settled. The purge is sent
@@ -46,20 +44,20 @@ async fn u9_a_purge_reaches_every_cache_through_the_relays_even_if_one_is_dead()
 
 #[test]
 fn u9_a_lease_from_a_partitioned_relay_ends_with_the_relays_own() {
-    let scenario = || in_virtual_time(serves_purged_page(18, &[0, 3, 6, 9, 12, 15, 18], 1, 0));
+    let scenario = || in_virtual_time(1, serves_purged_page(18, &[0, 3, 6, 9, 12, 15, 18], 1, 0));
     assert_eq!((scenario(), PlantedBug::RelayExtendsLease.plant_during(scenario)), (false, true));
 }
 
 #[test]
 fn u10_a_majority_of_the_caches_cannot_settle_a_purge_without_the_voters() {
-    let scenario = || in_virtual_time(serves_purged_page(0, &[0, 1, 2, 3, 4, 5, 6], 20, 2000));
+    let scenario = || in_virtual_time(1, serves_purged_page(0, &[0, 1, 2, 3, 4, 5, 6], 20, 2000));
     assert_eq!((scenario(), PlantedBug::VotersNotAwaited.plant_during(scenario)), (false, true));
 }
 
 #[test]
 fn u9_a_purge_whose_push_was_lost_is_fetched_by_the_relays() {
     let is_purged_elsewhere = || {
-        in_virtual_time(async {
+        in_virtual_time(1, async {
             let world = sparse_world(21).await;
             let before = world.get(19, "/a").await;
             world.partition(20);
@@ -97,7 +95,7 @@ async fn members_without_a_cache_are_neither_relays_nor_voters_until_they_restar
 async fn an_unsafe_request_invalidates_its_url_in_every_region() {
     let world = sparse_world(21).await;
     let before = world.get(19, "/a").await;
-    world.send(20, super::world::CLIENT, "POST /a HTTP/1.1\r\nHost: shop.example\r\n\r\n").await;
+    world.site(20).fetch("POST", "/a", "").await;
     sleep(ms(1000)).await;
     assert_ne!(world.get(19, "/a").await.text(), before.text());
 }

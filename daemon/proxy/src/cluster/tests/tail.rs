@@ -9,6 +9,7 @@ use tokio::time::sleep;
 
 use super::ms;
 use super::world::{World, numbered};
+use crate::rig::Client;
 
 /// A client that reads a tail of daemon 0.
 struct Watcher {
@@ -75,7 +76,7 @@ async fn events_in_lost_responses_are_counted_as_dropped() {
     let watcher = Watcher::start(&world);
     watcher.after(500).await;
     world.state().partitions.insert((1, 0));
-    world.send(1, super::world::CLIENT, "TRACE / HTTP/1.1\r\nHost: shop.example\r\n\r\n").await;
+    world.site(1).fetch("TRACE", "/", "").await;
     sleep(ms(1000)).await;
     world.heal().await;
     sleep(ms(5000)).await;

@@ -8,7 +8,8 @@ use http::HeaderMap;
 use tokio::time::sleep;
 
 use super::ms;
-use super::world::{CLIENT, World, in_halves, numbered, ok};
+use super::world::{World, in_halves, numbered, ok};
+use crate::rig::Client;
 
 const SHIELD: &str = "shield = true";
 
@@ -17,7 +18,7 @@ async fn h2_the_origin_gets_one_request_per_region_or_one_in_total_if_shielded_o
     for (settings, head_ms, requests) in [("", 5, 3), (SHIELD, 5, 1), ("", 500, 1), ("shield = false", 500, 3)] {
         let world = World::new(6, settings, move |request| numbered(request).after(ms(head_ms))).await;
         // Each daemon learns how long the origin takes.
-        join_all((0..6).map(|daemon| world.send(daemon, CLIENT, "POST /form HTTP/1.1\r\nHost: shop.example\r\n\r\n"))).await;
+        join_all((0..6).map(|daemon| world.site(daemon).fetch("POST", "/form", ""))).await;
         for page in ["/a", "/b", "/c", "/d"] {
             let before = world.origin_requests();
             let all = join_all((0..60).map(|client| world.get(client % 6, page))).await;
@@ -86,8 +87,8 @@ async fn private_responses_are_not_shared_and_variants_stay_separate() {
     let all = join_all((0..12).map(|client| world.get(client % 3, "/cart"))).await;
     assert_eq!((all.iter().map(|got| &got.headers["set-cookie"]).collect::<BTreeSet<_>>().len(), world.origin_requests()), (12, 12));
     let fetch = async |client: usize| {
-        let request = format!("GET / HTTP/1.1\r\nHost: shop.example\r\nX-Shop: {}\r\n\r\n", client % 2);
-        assert_eq!(world.send(client % 3, CLIENT, &request).await.text(), (client % 2).to_string());
+        let header = format!("X-Shop: {}", client % 2);
+        assert_eq!(world.site(client % 3).fetch("GET", "/", &header).await.text(), (client % 2).to_string());
     };
     join_all((0..12).map(fetch)).await;
 }
@@ -107,7 +108,7 @@ async fn a_fill_survives_the_death_of_its_home_and_is_never_a_mixture() {
             sleep(ms(dies_ms)).await;
             world.crash(home);
         });
-        assert_eq!((got.body, world.origin_requests()), (expected.map(Bytes::from), 3), "{dies_ms}");
+        assert_eq!((got.is_whole().then(|| got.text()).as_deref(), world.origin_requests()), (expected, 3), "{dies_ms}");
     }
 }
 
@@ -128,7 +129,7 @@ async fn i7_a_home_that_dies_during_a_refresh_does_not_count_as_a_failed_origin(
             sleep(ms(dies_ms)).await;
             world.crash(home);
         });
-        assert_eq!(interrupted.body, expected.map(Bytes::from), "{interrupted:?}");
+        assert_eq!(interrupted.is_whole().then(|| interrupted.text()).as_deref(), expected, "{interrupted:?}");
         let next = world.get(daemon, "/").await;
         assert_eq!(next.text(), "4444", "{next:?}");
     }
@@ -149,7 +150,7 @@ async fn h3_a_large_file_reaches_all_regions_from_one_response_of_the_origin() {
     })
     .await;
     for daemon in 0..3 {
-        assert!(world.get(daemon, "/film").await.body.unwrap() == file);
+        assert!(world.get(daemon, "/film").await.whole().body == file);
     }
     assert_eq!(world.origin_requests(), 1);
 }
@@ -159,7 +160,7 @@ async fn a_writer_reads_its_change_immediately_and_other_clients_soon_after() {
     let world = World::new(3, SHIELD, numbered).await;
     for daemon in 0..3 {
         join_all((0..3).map(|daemon| world.get(daemon, "/"))).await;
-        let changed: usize = world.send(daemon, CLIENT, "POST / HTTP/1.1\r\nHost: shop.example\r\n\r\n").await.text().parse().unwrap();
+        let changed: usize = world.site(daemon).fetch("POST", "/", "").await.text().parse().unwrap();
         for reader in [daemon, 0, 1, 2] {
             assert!(world.get(reader, "/").await.text().parse::<usize>().unwrap() > changed);
             sleep(ms(1000)).await;

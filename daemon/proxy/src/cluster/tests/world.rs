@@ -1,30 +1,26 @@
-//! A simulated cluster of proxies, with its faults and clients.
+//! Joins several sites of the in-memory rig into a cluster, and injects faults.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
-use http::request::Parts;
-use http::{HeaderMap, Request, Version};
-use http_body_util::BodyExt;
 use isochrone_config::ClusterSpec;
 use isochrone_ident::{Incarnation, StoreId, WallMicros};
-use isochrone_test_origin::{Origin, OriginRequest, Reply};
+use isochrone_test_origin::{OriginRequest, Reply};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
-use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
 use super::ms;
-use super::network::{DaemonRun, MachineNet, member};
-use crate::cache::{Cache, CacheOptions, Purge, PurgeWhat, SimulatedFiles};
+use super::network::{DaemonRun, member};
+use crate::cache::{Cache, Purge, PurgeWhat, SimulatedFiles};
 use crate::cluster::{ClusterOptions, ClusterParts, PurgeReceipt};
-use crate::route::TableSettings;
-use crate::upstream::MemoryNet;
-use crate::{ClientInfo, NoInterim, NoObserver, Proxy, ProxyParts, body};
+use crate::rig::memory::Site;
+use crate::rig::{Client, ClientResponse, MemoryOrigin, request_to};
+use crate::{NoObserver, Proxy};
 
+const SHOP: &str = "shop.example";
 pub(super) const CLIENT: &str = "203.0.113.1";
 
 pub(super) const OPTIONS: ClusterOptions = ClusterOptions {
@@ -45,7 +41,7 @@ pub(super) fn origin(host: &str, more: &str) -> String {
 
 #[derive(Default)]
 pub(super) struct Machine {
-    pub(super) proxy: Option<Proxy>,
+    pub(super) site: Option<Site>,
     pub(super) starts: u64,
     pub(super) has_no_cache: bool,
     /// Its store: the contents, the sync latency, and whether writes fail.
@@ -56,8 +52,6 @@ pub(super) struct Machine {
     /// Its disk tier.
     pub(super) files: Arc<SimulatedFiles>,
     pub(super) clock_ahead_ms: Arc<AtomicU64>,
-    /// Whether its new connections to the origin are refused.
-    pub(super) lacks_route: Arc<AtomicBool>,
 }
 
 pub(super) struct WorldState {
@@ -76,39 +70,8 @@ pub(super) struct World {
     state: Mutex<WorldState>,
     options: ClusterOptions,
     spec: ClusterSpec,
-    net: MemoryNet,
-    origin: Origin,
+    origin: MemoryOrigin,
     pub(super) began: Instant,
-}
-
-/// The response that a client received.
-#[derive(Debug)]
-pub(super) struct ClientResponse {
-    pub(super) status: u16,
-    pub(super) headers: HeaderMap,
-    /// `None` if the body was truncated.
-    pub(super) body: Option<Bytes>,
-}
-
-impl ClientResponse {
-    pub(super) fn text(&self) -> &str {
-        std::str::from_utf8(self.body.as_ref().expect("a whole body")).unwrap()
-    }
-
-    /// Whether `Cache-Status` contains `word`.
-    pub(super) fn has_cache_status(&self, word: &str) -> bool {
-        self.headers["cache-status"].to_str().unwrap().contains(word)
-    }
-}
-
-/// Parses an HTTP/1.1 request into its parts and body.
-pub(super) fn parsed(text: &str) -> (Parts, &[u8]) {
-    let mut headers = [httparse::EMPTY_HEADER; 16];
-    let mut read = httparse::Request::new(&mut headers);
-    let end = read.parse(text.as_bytes()).unwrap().unwrap();
-    let head = Request::builder().method(read.method.unwrap()).uri(read.path.unwrap());
-    let head = read.headers.iter().fold(head, |head, header| head.header(header.name, header.value));
-    (head.body(()).unwrap().into_parts().0, &text.as_bytes()[end..])
 }
 
 impl World {
@@ -124,7 +87,6 @@ impl World {
         handler: impl Fn(&OriginRequest) -> Reply + Send + Sync + 'static,
     ) -> Arc<Self> {
         let (machines, rng) = ((0..daemons).map(|_| Machine::default()).collect(), SmallRng::seed_from_u64(1));
-        let net = MemoryNet::default();
         let world = Arc::new(Self {
             state: Mutex::new(WorldState {
                 daemons: machines,
@@ -136,9 +98,8 @@ impl World {
                 denied: None,
             }),
             options,
-            spec: ClusterSpec::parse(&origin("shop.example", more), "cluster.toml").unwrap(),
-            origin: Origin::listen(net.listen(([192, 0, 2, 80], 80).into()), handler),
-            net,
+            spec: ClusterSpec::parse(&origin(SHOP, more), "cluster.toml").unwrap(),
+            origin: MemoryOrigin::start(Box::new(handler)),
             began: Instant::now(),
         });
         (0..daemons).for_each(|daemon| world.start(daemon));
@@ -152,36 +113,45 @@ impl World {
 
     /// Requests at the origin so far.
     pub(super) fn origin_requests(&self) -> usize {
-        self.origin.total()
+        self.origin.server.total()
     }
 
     pub(super) fn start(self: &Arc<Self>, me: usize) {
         let mut state = self.state();
         let machine = &mut state.daemons[me];
         let (began, ahead) = (self.began, machine.clock_ahead_ms.clone());
-        let parts = ProxyParts {
-            wall: Arc::new(move || WallMicros(1 << 50).plus_millis(began.elapsed().as_millis() as u64 + ahead.load(Ordering::Relaxed))),
-            net: Arc::new(MachineNet { net: self.net.clone(), lacks_route: machine.lacks_route.clone() }),
-            seed: 1,
-            background: Handle::current(),
-            cache: CacheOptions { memory_bytes: 64 << 20, ..CacheOptions::default() },
-            table: TableSettings { own_name: format!("daemon-{me}"), ..TableSettings::default() },
-            observer: Arc::new(NoObserver),
-        };
-        let proxy = Proxy::with_cache(Cache::simulated(parts.cache.clone(), machine.files.clone()), parts);
-        proxy.activate(self.spec.site_list()).unwrap();
-        (machine.proxy, machine.starts) = (Some(proxy.clone()), machine.starts + 1);
+        let mut site = Site::start(&self.origin, |mut parts| {
+            // The machine's clock outlives its daemon, and can jump.
+            parts.wall =
+                Arc::new(move || WallMicros(1 << 50).plus_millis(began.elapsed().as_millis() as u64 + ahead.load(Ordering::Relaxed)));
+            parts.cache.memory_bytes = 64 << 20;
+            parts.table.own_name = format!("daemon-{me}");
+            parts.observer = Arc::new(NoObserver);
+            Proxy::with_cache(Cache::simulated(parts.cache.clone(), machine.files.clone()), parts)
+        });
+        site.host = SHOP;
+        site.proxy.activate(self.spec.site_list()).unwrap();
+        machine.site = Some(site.for_address(CLIENT));
+        machine.starts += 1;
         let (start, kept, options) = (machine.starts, machine.kept.clone(), self.options);
         drop(state);
         let peers = Arc::new(DaemonRun { world: self.clone(), me, start });
-        proxy.join(ClusterParts { me: member(me, me), store: StoreId(me as u128), incarnation: Incarnation(start), kept, peers, options });
+        site.proxy.join(ClusterParts {
+            me: member(me, me),
+            store: StoreId(me as u128),
+            incarnation: Incarnation(start),
+            kept,
+            peers,
+            options,
+        });
     }
 
     /// Simulates a power loss.
     pub(super) fn crash(&self, daemon: usize) {
         let state = &mut *self.state();
         let machine = &mut state.daemons[daemon];
-        (machine.proxy, machine.files) = (None, machine.files.after_power_loss(&mut state.rng));
+        machine.files = machine.files.after_power_loss(&mut state.rng);
+        machine.site = None;
     }
 
     pub(super) fn partition(&self, daemon: usize) {
@@ -202,11 +172,16 @@ impl World {
 
     pub(super) fn running(self: &Arc<Self>, me: usize) -> Option<(DaemonRun, Proxy)> {
         let machine = &self.state().daemons[me];
-        Some((DaemonRun { world: self.clone(), me, start: machine.starts }, machine.proxy.clone()?))
+        Some((DaemonRun { world: self.clone(), me, start: machine.starts }, machine.site.as_ref()?.proxy.clone()))
+    }
+
+    /// A running daemon, as [`CLIENT`] sees it.
+    pub(super) fn site(&self, daemon: usize) -> Site {
+        self.state().daemons[daemon].site.clone().expect("it runs")
     }
 
     pub(super) fn proxy(&self, daemon: usize) -> Proxy {
-        self.state().daemons[daemon].proxy.clone().expect("it runs")
+        self.site(daemon).proxy
     }
 
     pub(super) async fn purge_tag(&self, daemon: usize, tag: &str) -> PurgeReceipt {
@@ -216,17 +191,9 @@ impl World {
     /// Fetches a path on the shop, or a host and path.
     pub(super) async fn get(&self, daemon: usize, page: &str) -> ClientResponse {
         let (host, path) = page.split_at(page.find('/').unwrap());
-        let host = if host.is_empty() { "shop.example" } else { host };
-        self.send(daemon, CLIENT, &format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n")).await
-    }
-
-    pub(super) async fn send(&self, daemon: usize, client: &str, request: &str) -> ClientResponse {
-        let (client, interim): (IpAddr, _) = (client.parse().unwrap(), Arc::new(NoInterim));
-        let client_info =
-            ClientInfo { peer: (client, 1).into(), client, is_tls: false, server_name: None, version: Version::HTTP_11, interim };
-        let (head, body) =
-            Box::pin(self.proxy(daemon).handle(Request::from_parts(parsed(request).0, body::empty()), client_info)).await.into_parts();
-        ClientResponse { status: head.status.as_u16(), headers: head.headers, body: body.collect().await.ok().map(|body| body.to_bytes()) }
+        let host = if host.is_empty() { SHOP } else { host };
+        let response = self.site(daemon).send(request_to(host, "GET", path, ""));
+        response.await
     }
 }
 
