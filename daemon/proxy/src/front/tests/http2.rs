@@ -15,49 +15,41 @@ use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::Role;
 
-use super::site::{options, request, start, start_with};
+use super::stub::{start, start_with};
 use crate::front::http2::tunnel::Tunnel;
-use crate::front::{FrontLimits, ProxyListener, ProxyListenerOptions};
+use crate::front::{FrontLimits, ProxyListenerOptions};
+use crate::rig::Client;
+use crate::rig::sockets::{connect_http2, options, read_http2};
 
-async fn connect(listener: &ProxyListener) -> SendRequest<Bytes> {
-    let stream = TcpStream::connect(listener.address()).await.expect("it listens");
-    let (client, connection) = h2::client::handshake(stream).await.expect("it speaks HTTP/2");
-    tokio::spawn(connection);
-    client.ready().await.expect("open")
+/// A request for a test that drives the stream itself. It has `Host` as well as `:authority`.
+fn request(target: &str) -> http::request::Builder {
+    Request::get(format!("http://a.example{target}")).header("host", "a.example")
 }
 
-async fn whole(response: ResponseFuture) -> (StatusCode, String, Option<HeaderMap>) {
-    let (head, mut body) = response.await.expect("a response").into_parts();
-    let mut text = Vec::new();
-    while let Some(data) = body.data().await {
-        let data = data.expect("all of it");
-        body.flow_control().release_capacity(data.len()).expect("open");
-        text.extend_from_slice(&data);
-    }
-    (head.status, String::from_utf8(text).expect("text"), body.trailers().await.expect("all of it"))
-}
-
-fn get(client: &mut SendRequest<Bytes>, target: &str) -> ResponseFuture {
+fn start_get(client: &mut SendRequest<Bytes>, target: &str) -> ResponseFuture {
     client.send_request(request(target).body(()).expect("a request"), true).expect("open").0
 }
 
 #[tokio::test]
 async fn many_requests_are_served_concurrently() {
-    let (listener, site) = start();
-    let mut client = connect(&listener).await;
-    let waiting = get(&mut client, "/wait");
-    let all = join_all((0..100).map(|n| whole(get(&mut client, &format!("/{n}"))))).await;
+    let (listener, stub) = start();
+    let client = connect_http2(&listener).await;
+    let waiting = client.get("/wait");
+    let all = join_all((0..100).map(|n| client.get(&format!("/{n}")))).await;
     for (n, reply) in all.into_iter().enumerate() {
-        assert_eq!(reply, (StatusCode::OK, format!("GET http://a.example/{n} by 127.0.0.1"), None));
+        assert_eq!(
+            (reply.status, reply.text(), reply.trailers),
+            (StatusCode::OK, format!("GET http://site.example/{n} by 127.0.0.1"), None)
+        );
     }
-    site.permit();
-    assert_eq!(whole(waiting).await.1, "waited");
+    stub.permit();
+    assert_eq!(waiting.await.text(), "waited");
 }
 
 #[tokio::test]
 async fn a_body_longer_than_every_window_comes_back_with_its_trailers() {
-    let (listener, _site) = start();
-    let mut client = connect(&listener).await;
+    let (listener, _stub) = start();
+    let mut client = connect_http2(&listener).await;
     let echo = request("/echo").method(Method::POST).body(()).expect("a request");
     let (response, mut sender) = client.send_request(echo, false).expect("open");
     let upload = async {
@@ -71,63 +63,63 @@ async fn a_body_longer_than_every_window_comes_back_with_its_trailers() {
         let sum = HeaderMap::from_iter([("x-sum".parse().expect("a name"), HeaderValue::from_static("7"))]);
         sender.send_trailers(sum).expect("open");
     };
-    let ((), (status, body, trailers)) = tokio::join!(upload, whole(response));
-    assert_eq!((status, body.len()), (StatusCode::OK, 4 << 20));
-    assert_eq!(trailers.expect("some")["x-sum"], "7");
+    let ((), echoed) = tokio::join!(upload, read_http2(response));
+    assert_eq!((echoed.status, echoed.text().len()), (StatusCode::OK, 4 << 20));
+    assert_eq!(echoed.trailers.expect("some")["x-sum"], "7");
 }
 
 #[tokio::test]
 async fn early_hints_come_before_the_response() {
-    let (listener, _site) = start();
-    let mut client = connect(&listener).await;
-    let mut response = get(&mut client, "/hints");
+    let (listener, _stub) = start();
+    let mut client = connect_http2(&listener).await;
+    let mut response = start_get(&mut client, "/hints");
     let hint = poll_fn(|cx| response.poll_informational(cx)).await.expect("one").expect("open");
     assert_eq!((hint.status(), &hint.headers()["link"]), (StatusCode::EARLY_HINTS, &HeaderValue::from_static("</a.css>; rel=preload")));
-    assert_eq!(whole(response).await.1, "hinted");
+    assert_eq!(read_http2(response).await.text(), "hinted");
 }
 
 #[tokio::test]
 async fn events_are_sent_one_by_one() {
-    let (listener, site) = start();
-    let mut client = connect(&listener).await;
-    site.permit();
-    let mut body: RecvStream = get(&mut client, "/events").await.expect("a response").into_body();
+    let (listener, stub) = start();
+    let mut client = connect_http2(&listener).await;
+    stub.permit();
+    let mut body: RecvStream = start_get(&mut client, "/events").await.expect("a response").into_body();
     for count in 0..5 {
         assert_eq!(body.data().await.expect("more").expect("open"), format!("data: {count}\n\n"));
-        site.permit();
+        stub.permit();
     }
 }
 
 #[tokio::test]
 async fn a_cancelled_request_is_no_longer_processed() {
-    let (listener, site) = start();
-    let mut client = connect(&listener).await;
+    let (listener, stub) = start();
+    let mut client = connect_http2(&listener).await;
     let outgoing = request("/wait").body(()).expect("a request");
     let (response, mut sender) = client.send_request(outgoing, true).expect("open");
-    site.until_working(1).await;
+    stub.until_working(1).await;
     sender.send_reset(Reason::CANCEL);
     drop(response);
-    site.until_working(0).await;
-    assert_eq!(whole(get(&mut client, "/a")).await.0, StatusCode::OK, "the connection goes on");
+    stub.until_working(0).await;
+    assert_eq!(client.get("/a").await.whole().status, StatusCode::OK, "the connection goes on");
 }
 
 #[tokio::test]
 async fn a_truncated_response_does_not_look_complete() {
-    let (listener, site) = start();
-    let mut client = connect(&listener).await;
-    let mut body = get(&mut client, "/broken").await.expect("a response").into_body();
+    let (listener, stub) = start();
+    let mut client = connect_http2(&listener).await;
+    let mut body = start_get(&mut client, "/broken").await.expect("a response").into_body();
     assert_eq!(body.data().await.expect("a part").expect("a part"), "begun");
-    site.permit();
+    stub.permit();
     assert!(body.data().await.expect("an error").is_err());
 }
 
 #[tokio::test]
 async fn a_websocket_passes_over_a_stream() {
-    let (listener, _site) = start();
-    let mut client = connect(&listener).await;
+    let (listener, _stub) = start();
+    let mut client = connect_http2(&listener).await;
     // The setting that enables extended CONNECT arrives with the server's first frames.
     while !client.is_extended_connect_protocol_enabled() {
-        whole(get(&mut client, "/a")).await;
+        client.get("/a").await.whole();
     }
     let mut outgoing = Request::builder().method(Method::CONNECT).uri("http://a.example/switch").body(()).expect("a request");
     outgoing.extensions_mut().insert(Protocol::from_static("websocket"));
@@ -140,13 +132,13 @@ async fn a_websocket_passes_over_a_stream() {
         socket.send(Message::text(text.clone())).await.expect("open");
         assert_eq!(socket.next().await.expect("open").expect("a reply"), Message::text(text));
     }
-    assert_eq!(whole(get(&mut client, "/a")).await.0, StatusCode::OK, "other requests go on beside it");
+    assert_eq!(client.get("/a").await.whole().status, StatusCode::OK, "other requests go on beside it");
 }
 
 #[tokio::test]
 async fn plain_connect_and_oversized_headers_are_refused() {
-    let (listener, _site) = start();
-    let mut client = connect(&listener).await;
+    let (listener, _stub) = start();
+    let mut client = connect_http2(&listener).await;
     let tunnel = Request::builder().method(Method::CONNECT).uri("b.example:443").body(()).expect("a request");
     assert_eq!(client.send_request(tunnel, true).expect("open").0.await.expect("a response").status(), StatusCode::NOT_IMPLEMENTED);
     let with = |bytes: usize, headers: usize| {
@@ -163,10 +155,10 @@ async fn plain_connect_and_oversized_headers_are_refused() {
 
 #[tokio::test]
 async fn a_draining_listener_sends_goaway_and_finishes_accepted_requests() {
-    let (listener, site) = start();
-    let mut client = connect(&listener).await;
-    let waiting = get(&mut client, "/wait");
-    site.until_working(1).await;
+    let (listener, stub) = start();
+    let client = connect_http2(&listener).await;
+    let waiting = client.get("/wait");
+    stub.until_working(1).await;
     let draining = tokio::spawn(listener.drain(Duration::from_secs(60)));
     // Requests are accepted until the client has received the GOAWAY.
     while let Ok(mut ready) = client.clone().ready().await {
@@ -175,8 +167,8 @@ async fn a_draining_listener_sends_goaway_and_finishes_accepted_requests() {
             break;
         }
     }
-    site.permit();
-    assert_eq!(whole(waiting).await.1, "waited");
+    stub.permit();
+    assert_eq!(waiting.await.text(), "waited");
     assert_eq!(draining.await.expect("no panic").cut, 0);
 }
 
@@ -184,18 +176,18 @@ async fn a_draining_listener_sends_goaway_and_finishes_accepted_requests() {
 async fn an_idle_connection_ends_with_goaway() {
     let short = Duration::from_millis(200);
     let limits = FrontLimits { idle: short, header_read: short, ..FrontLimits::default() };
-    let (listener, _site) = start_with(ProxyListenerOptions { limits, ..options() });
+    let (listener, _stub) = start_with(ProxyListenerOptions { limits, ..options() });
     let stream = TcpStream::connect(listener.address()).await.expect("it listens");
-    let (mut client, connection) = h2::client::handshake(stream).await.expect("it speaks HTTP/2");
+    let (client, connection) = h2::client::handshake(stream).await.expect("it speaks HTTP/2");
     let connection = tokio::spawn(connection);
-    assert_eq!(whole(get(&mut client, "/a")).await.0, StatusCode::OK);
+    assert_eq!(client.get("/a").await.whole().status, StatusCode::OK);
     connection.await.expect("no panic").expect("no error");
 }
 
 #[tokio::test]
 async fn uploads_that_are_not_read_block_no_other_upload() {
-    let (listener, site) = start();
-    let mut client = connect(&listener).await;
+    let (listener, stub) = start();
+    let mut client = connect_http2(&listener).await;
     let mut post = |target: &str, bytes: usize| {
         let (response, mut sender) =
             client.send_request(request(target).method(Method::POST).body(()).expect("a request"), false).expect("open");
@@ -203,34 +195,34 @@ async fn uploads_that_are_not_read_block_no_other_upload() {
         response
     };
     let _held: Vec<_> = (0..12).map(|_| post("/hold", 1 << 20)).collect();
-    site.until_working(12).await;
+    stub.until_working(12).await;
     // Several times what the held uploads can send, so it cannot finish before they have filled their windows.
-    let read = tokio::time::timeout(Duration::from_secs(60), whole(post("/read", 4 << 20))).await;
-    assert_eq!(read.expect("it is not blocked").1, format!("{} bytes", 4 << 20));
+    let read = tokio::time::timeout(Duration::from_secs(60), read_http2(post("/read", 4 << 20))).await;
+    assert_eq!(read.expect("it is not blocked").text(), format!("{} bytes", 4 << 20));
 }
 
 #[tokio::test]
 async fn a_paused_download_holds_little_and_blocks_no_other_stream() {
-    let (listener, site) = start();
+    let (listener, stub) = start();
     let stream = TcpStream::connect(listener.address()).await.expect("it listens");
     let handshake = h2::client::Builder::new().initial_connection_window_size(1 << 20).handshake(stream);
     let (mut client, connection) = handshake.await.expect("it speaks HTTP/2");
     tokio::spawn(connection);
-    let _paused = get(&mut client, "/endless").await.expect("a response");
-    while site.produced() < 65_535 {
-        assert_eq!(whole(get(&mut client, "/a")).await.0, StatusCode::OK);
+    let _paused = start_get(&mut client, "/endless").await.expect("a response");
+    while stub.produced() < 65_535 {
+        assert_eq!(client.get("/a").await.whole().status, StatusCode::OK);
     }
-    assert_eq!(whole(get(&mut client, "/a")).await.0, StatusCode::OK);
-    assert!(site.produced() < 65_535 + (40 << 10), "{}", site.produced());
+    assert_eq!(client.get("/a").await.whole().status, StatusCode::OK);
+    assert!(stub.produced() < 65_535 + (40 << 10), "{}", stub.produced());
 }
 
 #[tokio::test]
 async fn a_request_whose_end_arrives_after_its_headers_has_no_body_and_ntlm_marks_the_connection() {
-    let (listener, _site) = start();
-    let mut client = connect(&listener).await;
+    let (listener, _stub) = start();
+    let mut client = connect_http2(&listener).await;
     let delete = request("/describe").method(Method::DELETE).header("authorization", "Negotiate abc").body(()).expect("a request");
     let (response, mut sender) = client.send_request(delete, false).expect("open");
-    assert_eq!(whole(get(&mut client, "/describe")).await.1, "auth=true empty=true");
+    assert_eq!(client.get("/describe").await.text(), "auth=true empty=true");
     sender.send_data(Bytes::new(), true).expect("open");
-    assert_eq!(whole(response).await.1, "auth=true empty=true");
+    assert_eq!(read_http2(response).await.text(), "auth=true empty=true");
 }

@@ -1,7 +1,7 @@
-//! Tests of the listener, with real client connections and a test site.
+//! Tests of the listener, with real client connections and a stub in place of the proxy.
 
 mod http1;
 mod http2;
 mod restart;
-mod site;
+mod stub;
 mod tls;

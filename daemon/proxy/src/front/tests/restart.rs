@@ -4,18 +4,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use isochrone_test_origin::{SOON, until_async};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
 
-use super::site::{Raw, options, start_with};
+use super::stub::start_with;
 use crate::front::{ProxyListenerOptions, listening_sockets};
+use crate::rig::sockets::{Raw, options};
 
 #[tokio::test]
 async fn no_connection_is_refused_while_one_listener_takes_over_from_another() {
     let sockets = listening_sockets(options().address, 2).expect("a free port");
     let handed_over =
         || ProxyListenerOptions { inherited: sockets.iter().map(|one| one.try_clone().expect("open")).collect(), ..options() };
-    let (mut listener, _site) = start_with(handed_over());
+    let (mut listener, _stub) = start_with(handed_over());
     let address = listener.address();
     let (is_over, completed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let mut clients = JoinSet::new();
@@ -25,16 +26,14 @@ async fn no_connection_is_refused_while_one_listener_takes_over_from_another() {
             while !is_over.load(Ordering::Relaxed) {
                 let mut connection = Raw::over(tokio::net::TcpStream::connect(address).await.expect("no client is refused"));
                 let target = if client % 2 == 0 { "/hit" } else { "/a" };
-                assert_eq!(connection.get(target).await.status(), 200);
+                assert_eq!(connection.get(target).await.status, 200);
                 completed.fetch_add(1, Ordering::Relaxed);
             }
         });
     }
     for _ in 0..10 {
         let before = completed.load(Ordering::Relaxed);
-        while completed.load(Ordering::Relaxed) < before + 50 {
-            sleep(Duration::from_millis(1)).await;
-        }
+        until_async("50 more requests are served", SOON, || completed.load(Ordering::Relaxed) >= before + 50).await;
         // The old listener stops before the new one starts. Connections in between wait in the backlog.
         assert_eq!(listener.drain(Duration::from_secs(60)).await.cut, 0);
         listener = start_with(handed_over()).0;

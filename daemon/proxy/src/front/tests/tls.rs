@@ -10,8 +10,9 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::site::{Raw, Site, options, start_with};
+use super::stub::{Stub, start_with};
 use crate::front::{CertificateSource, Certificates, ProxyListener, ProxyListenerOptions};
+use crate::rig::sockets::{Raw, options};
 
 /// A directory of generated certificates.
 struct Folder {
@@ -61,21 +62,21 @@ async fn connect(listener: &ProxyListener, client: &TlsConnector, name: &'static
     Ok(Raw::over(client.connect(ServerName::try_from(name).expect("a name"), stream).await?))
 }
 
-fn start(folder: &Folder) -> (ProxyListener, Site, Arc<Certificates>) {
+fn start(folder: &Folder) -> (ProxyListener, Stub, Arc<Certificates>) {
     let certificates = folder.certificates();
-    let (listener, site) = start_with(ProxyListenerOptions { tls: Some(Arc::clone(&certificates)), ..options() });
-    (listener, site, certificates)
+    let (listener, stub) = start_with(ProxyListenerOptions { tls: Some(Arc::clone(&certificates)), ..options() });
+    (listener, stub, certificates)
 }
 
 async fn get(client: &mut Raw<TlsStream<TcpStream>>, target: &str, host: &str) -> u16 {
     client.send(&format!("GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n")).await;
-    client.response().await.status()
+    client.response().await.status.as_u16()
 }
 
 #[tokio::test]
 async fn each_name_gets_its_own_certificate_and_an_unknown_one_none() {
     let folder = Folder::new(&[("a", &["a.example"]), ("b", &["*.b.example", "b.example"]), ("c", &["www.b.example"])]);
-    let (listener, _site, _) = start(&folder);
+    let (listener, _stub, _) = start(&folder);
     let connector = folder.client(ALL);
     let certificate = async |name| {
         let client = connect(&listener, &connector, name).await.expect("a certificate that fits");
@@ -93,20 +94,20 @@ async fn each_name_gets_its_own_certificate_and_an_unknown_one_none() {
 #[tokio::test]
 async fn a_host_that_the_certificate_does_not_cover_is_misdirected() {
     let folder = Folder::new(&[("a", &["a.example", "*.a.example"]), ("b", &["b.example"])]);
-    let (listener, site, _) = start(&folder);
+    let (listener, stub, _) = start(&folder);
     let mut client = connect(&listener, &folder.client(ALL), "a.example").await.expect("connected");
     for (host, status) in [("a.example", 200), ("A.Example:443", 200), ("www.a.example", 200), ("b.example", 421), ("a.example.b", 421)] {
         for target in ["/hit", "/a"] {
             assert_eq!(get(&mut client, target, host).await, status, "{host}");
         }
     }
-    assert_eq!(site.fast_path_hits(), 3);
+    assert_eq!(stub.fast_path_hits(), 3);
 }
 
 #[tokio::test]
 async fn both_tls_versions_work_and_sessions_are_resumed() {
     let folder = Folder::new(&[("a", &["a.example"])]);
-    let (listener, _site, _) = start(&folder);
+    let (listener, _stub, _) = start(&folder);
     for version in ALL {
         let connector = folder.client(&[version]);
         for kind in [HandshakeKind::Full, HandshakeKind::Resumed] {
@@ -122,7 +123,7 @@ async fn both_tls_versions_work_and_sessions_are_resumed() {
 #[tokio::test]
 async fn a_half_replaced_pair_keeps_the_previous_certificate() {
     let mut folder = Folder::new(&[("a", &["a.example"]), ("b", &["b.example"])]);
-    let (listener, _site, certificates) = start(&folder);
+    let (listener, _stub, certificates) = start(&folder);
     assert!(certificates.reload_if_changed().is_none());
     folder.write("a", &["a.example"], false);
     let errors = certificates.reload_if_changed().expect("a file was written");
@@ -139,7 +140,7 @@ async fn a_half_replaced_pair_keeps_the_previous_certificate() {
 #[tokio::test]
 async fn http2_is_chosen_by_alpn() {
     let folder = Folder::new(&[("a", &["a.example"])]);
-    let (listener, _site, _) = start(&folder);
+    let (listener, _stub, _) = start(&folder);
     let mut config = (**folder.client(ALL).config()).clone();
     config.alpn_protocols = vec![b"h2".to_vec()];
     let client = connect(&listener, &TlsConnector::from(Arc::new(config)), "a.example").await.expect("connected");
@@ -155,16 +156,16 @@ async fn http2_is_chosen_by_alpn() {
 #[tokio::test]
 async fn only_load_balancers_name_other_clients() {
     let header = "PROXY TCP4 192.0.2.7 192.0.2.1 4000 443\r\n";
-    let (trusting, _site) = start_with(ProxyListenerOptions { proxy_protocol: vec!["127.0.0.0/8".parse().expect("a range")], ..options() });
+    let (trusting, _stub) = start_with(ProxyListenerOptions { proxy_protocol: vec!["127.0.0.0/8".parse().expect("a range")], ..options() });
     let mut balancer = Raw::connect(&trusting).await;
     balancer.send(header).await;
     assert_eq!(balancer.get("/a").await.body, "GET /a by 192.0.2.7");
     let mut without_header = Raw::connect(&trusting).await;
     without_header.send("GET /a HTTP/1.1\r\nHost: a.example\r\n\r\n").await;
     assert_eq!(without_header.end().await, "", "there has to be a header");
-    let (other, site) = start_with(options());
+    let (other, stub) = start_with(options());
     let mut untrusted = Raw::connect(&other).await;
     untrusted.send(&format!("{header}GET /hit HTTP/1.1\r\nHost: a.example\r\n\r\n")).await;
     assert!(untrusted.end().await.starts_with("HTTP/1.1 400"));
-    assert_eq!(site.fast_path_hits(), 0);
+    assert_eq!(stub.fast_path_hits(), 0);
 }

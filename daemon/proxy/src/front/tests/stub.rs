@@ -1,43 +1,36 @@
-//! The site and the clients that these tests use.
+//! A request handler that takes the proxy's place behind the listener, so that a test controls exactly what the listener gets.
 
-use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use http::header::{HOST, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, TRAILER};
+use http::header::{SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, TRAILER};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
-use isochrone_ident::WallMicros;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::sync::{Semaphore, watch};
-use tokio::time::timeout;
+use isochrone_test_origin::{SOON, until_async};
+use tokio::io::AsyncWriteExt;
+use tokio::sync::Semaphore;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::Role;
 
 use crate::body::{BodyError, RequestBody, ResponseBody, empty, whole};
-use crate::front::{FastPathBody, FrontLimits, ProxyListener, ProxyListenerOptions, RequestHandler, SimpleRequest};
+use crate::front::{FastPathBody, ProxyListener, ProxyListenerOptions, RequestHandler, SimpleRequest};
+use crate::rig::sockets::options;
 use crate::{ClientInfo, UpgradeEnd};
 
-/// A timeout far longer than any step here takes, even under load.
-const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A site whose paths name their behaviour.
+/// A handler whose paths name their behaviour.
 #[derive(Clone)]
-pub(super) struct Site(Arc<State>);
+pub(super) struct Stub(Arc<State>);
 
 struct State {
     /// Requests served on the fast path.
     fast_path_hits: AtomicUsize,
     /// Requests in flight.
-    working: watch::Sender<usize>,
+    working: AtomicUsize,
     /// `/wait` needs one permit to respond, and `/events` one per event.
     permits: Semaphore,
     /// A 1 MiB body whose chunks all differ.
@@ -46,12 +39,12 @@ struct State {
     produced: AtomicUsize,
 }
 
-impl Site {
+impl Stub {
     pub(super) fn new() -> Self {
         let large = (b'a'..=b'p').map(|byte| Bytes::from(vec![byte; 64 << 10])).collect();
         Self(Arc::new(State {
             fast_path_hits: AtomicUsize::new(0),
-            working: watch::Sender::new(0),
+            working: AtomicUsize::new(0),
             permits: Semaphore::new(0),
             large,
             produced: AtomicUsize::new(0),
@@ -73,9 +66,7 @@ impl Site {
 
     /// Waits until `count` requests are in flight.
     pub(super) async fn until_working(&self, count: usize) {
-        let mut working = self.0.working.subscribe();
-        let reached = working.wait_for(|working| *working == count);
-        timeout(TIMEOUT, reached).await.expect("in time").expect("the site is there");
+        until_async(&format!("{count} requests are in flight"), SOON, || self.0.working.load(Ordering::Relaxed) == count).await;
     }
 
     async fn respond(self, request: Request<RequestBody>, client_info: ClientInfo) -> Response<ResponseBody> {
@@ -135,21 +126,21 @@ impl Site {
 
     /// A body that fails once it gets a permit.
     fn broken(&self) -> ResponseBody {
-        let site = self.clone();
+        let stub = self.clone();
         let begun = stream::iter([Ok(Frame::data(Bytes::from_static(b"begun")))]);
         let end = stream::once(async move {
-            site.0.permits.acquire().await.expect("it is never closed").forget();
+            stub.0.permits.acquire().await.expect("it is never closed").forget();
             Err(BodyError::Origin("gone".to_owned()))
         });
         StreamBody::new(begun.chain(end)).boxed_unsync()
     }
 
     fn events(&self) -> ResponseBody {
-        let site = self.clone();
+        let stub = self.clone();
         let events = stream::unfold(0, move |count| {
-            let site = site.clone();
+            let stub = stub.clone();
             async move {
-                site.0.permits.acquire().await.expect("it is never closed").forget();
+                stub.0.permits.acquire().await.expect("it is never closed").forget();
                 Some((Ok(Frame::data(Bytes::from(format!("data: {count}\n\n")))), count + 1))
             }
         });
@@ -157,22 +148,22 @@ impl Site {
     }
 }
 
-struct Working(Site);
+struct Working(Stub);
 
 impl Working {
-    fn begin(site: &Site) -> Self {
-        site.0.working.send_modify(|working| *working += 1);
-        Self(site.clone())
+    fn begin(stub: &Stub) -> Self {
+        stub.0.working.fetch_add(1, Ordering::Relaxed);
+        Self(stub.clone())
     }
 }
 
 impl Drop for Working {
     fn drop(&mut self) {
-        self.0.0.working.send_modify(|working| *working -= 1);
+        self.0.0.working.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl RequestHandler for Site {
+impl RequestHandler for Stub {
     fn answer(&self, request: Request<RequestBody>, client_info: ClientInfo) -> BoxFuture<'static, Response<ResponseBody>> {
         Box::pin(self.clone().respond(request, client_info))
     }
@@ -235,125 +226,11 @@ fn with_status(status: StatusCode, words: String) -> Response<ResponseBody> {
     response
 }
 
-/// Options for a free loopback port.
-pub(super) fn options() -> ProxyListenerOptions {
-    ProxyListenerOptions {
-        address: SocketAddr::from(([127, 0, 0, 1], 0)),
-        threads: 2,
-        inherited: Vec::new(),
-        tls: None,
-        proxy_protocol: Vec::new(),
-        limits: FrontLimits::default(),
-        wall: Arc::new(|| WallMicros(784_111_777_000_000)),
-    }
-}
-
-pub(super) fn start() -> (ProxyListener, Site) {
+pub(super) fn start() -> (ProxyListener, Stub) {
     start_with(options())
 }
 
-pub(super) fn start_with(options: ProxyListenerOptions) -> (ProxyListener, Site) {
-    let site = Site::new();
-    (ProxyListener::start(options, site.clone()).expect("a free port"), site)
-}
-
-/// A client that writes raw requests.
-pub(super) struct Raw<T> {
-    pub(super) io: T,
-    /// Bytes that were read but not yet parsed.
-    rest: Vec<u8>,
-}
-
-/// A response as it was received.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct RawResponse {
-    pub(super) head: String,
-    pub(super) body: String,
-}
-
-impl RawResponse {
-    pub(super) fn status(&self) -> u16 {
-        self.head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status line")
-    }
-
-    fn header(&self, name: &str) -> Option<&str> {
-        self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
-    }
-}
-
-impl Raw<TcpStream> {
-    pub(super) async fn connect(listener: &ProxyListener) -> Self {
-        Self::over(TcpStream::connect(listener.address()).await.expect("it listens"))
-    }
-}
-
-impl<T: AsyncRead + AsyncWrite + Unpin> Raw<T> {
-    pub(super) const fn over(io: T) -> Self {
-        Self { io, rest: Vec::new() }
-    }
-
-    pub(super) async fn send(&mut self, text: &str) {
-        self.io.write_all(text.as_bytes()).await.expect("it reads");
-    }
-
-    /// Sends a GET.
-    pub(super) async fn get(&mut self, target: &str) -> RawResponse {
-        self.send(&format!("GET {target} HTTP/1.1\r\nHost: a.example\r\n\r\n")).await;
-        self.response().await
-    }
-
-    /// Reads up to and including `end`.
-    pub(super) async fn until(&mut self, end: &str) -> String {
-        loop {
-            if let Some(at) = self.rest.windows(end.len()).position(|part| part == end.as_bytes()) {
-                let taken = self.rest.drain(..at + end.len()).collect();
-                return String::from_utf8(taken).expect("text");
-            }
-            assert_ne!(self.more().await.expect("a connection"), 0, "it ended after {:?}", String::from_utf8_lossy(&self.rest));
-        }
-    }
-
-    async fn more(&mut self) -> io::Result<usize> {
-        timeout(TIMEOUT, self.io.read_buf(&mut self.rest)).await.expect("in time")
-    }
-
-    /// Reads the next response, interim or final, with its body.
-    pub(super) async fn response(&mut self) -> RawResponse {
-        let head = self.until("\r\n\r\n").await;
-        let mut reply = RawResponse { head, body: String::new() };
-        let is_chunked = reply.header("transfer-encoding") == Some("chunked");
-        if let Some(length) = reply.header("content-length").and_then(|length| length.parse().ok()) {
-            while self.rest.len() < length {
-                assert_ne!(self.more().await.expect("a connection"), 0, "a part of {reply:?}");
-            }
-            reply.body = String::from_utf8(self.rest.drain(..length).collect()).expect("text");
-        } else if is_chunked {
-            while let Ok(length @ 1..) = usize::from_str_radix(self.until("\r\n").await.trim_end(), 16) {
-                while self.rest.len() < length + 2 {
-                    assert_ne!(self.more().await.expect("a connection"), 0, "a part of {reply:?}");
-                }
-                let chunk: Vec<u8> = self.rest.drain(..length + 2).take(length).collect();
-                reply.body += std::str::from_utf8(&chunk).expect("text");
-            }
-            loop {
-                let line = self.until("\r\n").await;
-                if line == "\r\n" {
-                    break;
-                }
-                reply.body += &line;
-            }
-        }
-        reply
-    }
-
-    /// Reads until the connection closes.
-    pub(super) async fn end(mut self) -> String {
-        while self.more().await.is_ok_and(|count| count > 0) {}
-        String::from_utf8(self.rest).expect("text")
-    }
-}
-
-/// A builder with the headers that all HTTP/2 requests in these tests have.
-pub(super) fn request(target: &str) -> http::request::Builder {
-    Request::get(format!("http://a.example{target}")).header(HOST, "a.example")
+pub(super) fn start_with(options: ProxyListenerOptions) -> (ProxyListener, Stub) {
+    let stub = Stub::new();
+    (ProxyListener::start(options, stub.clone()).expect("a free port"), stub)
 }
