@@ -43,6 +43,7 @@ mod acme;
 mod acme_keys;
 mod cluster;
 mod cluster_keys;
+mod declaration;
 mod deprecated;
 mod example;
 mod hidden_origins;

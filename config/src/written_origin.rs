@@ -2,6 +2,7 @@
 
 use crate::access::ClientCertificateSpec;
 use crate::acme::SiteAcmeSpec;
+use crate::declaration::FromRow;
 use crate::origin::{BalanceSpec, CacheProfile, HealthSpec, Isolation, PurgeSpec, TransferSpec, UpstreamSpec};
 use crate::route::{BackendSettings, RouteSettings};
 use crate::shape::SET_SCHEME;

@@ -26,7 +26,7 @@ use crate::hidden_origins::is_packed;
 use crate::key_spec::{KeySpec, Kind};
 use crate::origin_keys::{BACKEND, ORIGIN};
 use crate::placeholder::{Placeholder, placeholders};
-use crate::route::RouteSettings;
+use crate::route;
 use crate::strict::join;
 use crate::token::Token;
 use crate::unix_upstream::UnixUpstream;
@@ -179,8 +179,12 @@ fn listed_level(names: &NamesByLevel, name: &str) -> Option<u32> {
     (0..).zip(names).find_map(|(level, names)| names.split(' ').any(|listed| listed == name).then_some(level))
 }
 
+fn level_among(levels: &[(&str, u32)], path: &str) -> Option<u32> {
+    levels.iter().find(|(declared, _)| *declared == path).map(|(_, level)| *level)
+}
+
 fn setting_level(path: &str) -> Option<u32> {
-    RouteSettings::file_level(path).or_else(|| listed_level(&SETTINGS, path))
+    level_among(route::LEVELS, path).or_else(|| listed_level(&SETTINGS, path))
 }
 
 fn needs(level: u32, feature: impl FnOnce() -> String) -> Option<FileRequirement> {

@@ -1,6 +1,5 @@
 //! The settings for request handling. An origin sets them for all of its requests, and a rule overrides them for some.
 
-mod declaration;
 mod overlay;
 mod readers;
 mod settings;
@@ -8,7 +7,7 @@ mod values;
 
 use overlay::Overlay;
 pub use settings::RouteSettings;
-pub(crate) use settings::{PATTERNS, RANGES, ROUTE};
+pub(crate) use settings::{LEVELS, PATTERNS, RANGES, ROUTE};
 pub use values::{BackendSettings, EsiMode, SecretHeaders};
 
 impl RouteSettings {

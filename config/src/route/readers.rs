@@ -9,14 +9,6 @@ use crate::access::security_headers_of;
 use crate::origin::{CacheKeySpec, QueryKeySpec, RateLimitSpec, SetCookieSpec};
 use crate::value::{Row, Value};
 
-/// Calls `reader` with the table that `prefix` names, such as `cache.`, if the route has it.
-pub(super) fn read<T: Default>(route: &Row, prefix: &str, name: &str, reader: fn(&Row, &str) -> T) -> T {
-    match prefix.split_terminator('.').try_fold(route, Row::table) {
-        Some(table) => reader(table, name),
-        None => T::default(),
-    }
-}
-
 pub(super) fn times_by_status(table: &Row, name: &str) -> BTreeMap<u16, Duration> {
     table.table(name).into_iter().flat_map(Row::times_by_status).collect()
 }
