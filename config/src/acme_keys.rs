@@ -1,12 +1,7 @@
-//! The settings for certificates from an ACME CA: in the cluster file, in an origin and in the node file.
-
-use std::path::PathBuf;
-
-use serde::Deserialize;
+//! The settings for certificates from an ACME CA: in the cluster file and in an origin.
 
 use crate::access_keys::URL;
 use crate::key_spec::{HOUR, KeySpec, Kind, joined, span};
-use crate::schema::Section;
 use crate::shape::Shape;
 use crate::units::Span;
 
@@ -87,34 +82,3 @@ pub(crate) static ACME_OF_SITE: &[KeySpec] = &[
     .example("http://app.internal/allowed-domain"),
     KeySpec::new("allow", LABEL, "The same for the names in a set of the key-value store.").example("kv:data/customer-domains"),
 ];
-
-/// `[certificates]` in the node file.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[non_exhaustive]
-pub struct CertificateSettings {
-    /// Whether `proxy.listen` serves HTTPS even without a certificate in `[proxy.tls]`.
-    pub acme: bool,
-    /// The program that creates and deletes the records for DNS-01.
-    pub dns_command: Option<PathBuf>,
-}
-
-pub(crate) const CERTIFICATES: Section = Section {
-    name: "certificates",
-    doc: "Certificates from an ACME CA. The cluster file says which names get one, and from which CA.",
-    keys: &[
-        KeySpec::new(
-            "certificates.acme",
-            Kind::Bool,
-            "Whether proxy.listen serves HTTPS although [proxy.tls] has no certificate, because all of them come from ACME.",
-        )
-        .default("false"),
-        KeySpec::new(
-            "certificates.dns_command",
-            Kind::Text(Shape::Path),
-            "A program that creates the TXT records for dns-01. It gets the arguments present or cleanup, the record's name and its value. \
-             It is set here so that the right to apply a cluster file is no right to run programs.",
-        )
-        .example("/etc/isochrone/update-dns"),
-    ],
-};

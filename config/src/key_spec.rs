@@ -268,6 +268,8 @@ fn names(fields: &[KeySpec]) -> String {
     fields.iter().map(|f| f.path).collect::<Vec<_>>().join(", ")
 }
 
+pub(crate) const ADDRESS: Kind = Kind::Text(Shape::Address);
+pub(crate) const PATH: Kind = Kind::Text(Shape::Path);
 pub(crate) static HOST_PORT: Kind = Kind::Text(Shape::HostPort);
 
 pub(crate) const fn bytes(min: ByteSize, max: ByteSize) -> Kind {

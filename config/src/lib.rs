@@ -49,21 +49,17 @@ mod example;
 mod hidden_origins;
 mod key_spec;
 mod layers;
-mod lifecycle_keys;
 mod memory_budgets;
 mod nearest;
 mod node;
-mod node_keys;
 mod origin;
 mod origin_keys;
 mod origin_rules;
 mod placeholder;
 mod presets;
 mod problem;
-mod proxy_keys;
 mod ranges;
 mod redis_keys;
-mod replication_keys;
 mod route;
 mod rules;
 mod schema;
@@ -73,12 +69,9 @@ mod show;
 mod site;
 mod site_list;
 mod strict;
-mod strong_keys;
-mod survey_keys;
 mod table_rules;
 mod token;
 mod token_keys;
-mod trace_keys;
 mod units;
 mod unix_upstream;
 mod value;
@@ -87,7 +80,6 @@ mod written_origin;
 
 pub use access::{AccessMethod, AccessSpec, BasicSpec, ClientCertificateSpec, CorsSpec, ForwardSpec, JwtIssuerSpec, JwtSpec};
 pub use acme::{AcmeSpec, CaSpec, ChallengeKind, DnsSpec, SiteAcmeSpec};
-pub use acme_keys::CertificateSettings;
 pub use cluster::changes::{Change, diff};
 pub use cluster::deprecated::Keeping;
 pub use cluster::{CacheSettings, ClusterSpec, JwtToken, Mode, NamespaceReplication, NamespaceSpec, REPLICAS_MAX, RESERVED, Retention};
@@ -95,30 +87,27 @@ pub use cluster_keys::CLUSTER;
 pub use deprecated::{OriginSpec, RouteExtensions, RouteSpec, RuleMatch, RuleSpec, SharedSite, SiteSpec};
 pub use hidden_origins::{hide_origins, reveal_origins, stored_text};
 pub use key_spec::{KeySpec, Kind, Reload};
-pub use lifecycle_keys::LifecycleSettings;
 pub use node::{KeyChange, Loaded, Provenance, ReloadDiff, reload_diff};
-pub use node_keys::NODE;
 pub use origin::{
     BalanceSpec, CacheKeySpec, CacheProfile, HealthSpec, Isolation, PurgeSpec, QueryKeySpec, RateLimitSpec, SetCookieSpec, TransferSpec,
     UpstreamSpec,
 };
 pub use problem::{Fault, Origin, Problem, Problems};
 pub use ranges::{AddressRanges, PRIVATE_RANGES};
-pub use redis_keys::{RedisDatabaseSpec, RedisSettings};
+pub use redis_keys::RedisDatabaseSpec;
 pub use route::{BackendSettings, EsiMode, RouteSettings, SecretHeaders};
 pub use schema::{Schema, Section};
 pub use settings::{
-    AccessLog, AccessLogFormat, Admin, Auth, AuthMode, Council, Emulation, FRAME_EXTRA, Http, IdentityFiles, Limits, Link, Log, LogFormat,
-    Node, NodeSettings, Peer, Proxy, ProxyCluster, ProxyTls, Replication, SampleShares, Store, TlsFiles,
+    AccessLog, AccessLogFormat, Admin, Auth, AuthMode, CertificateSettings, Council, Emulation, FRAME_EXTRA, Http, IdentityFiles,
+    LifecycleSettings, Limits, Link, Log, LogFormat, NODE, Node, NodeSettings, Peer, Proxy, ProxyCluster, ProxyTls, RedisSettings,
+    Replication, SampleShares, Store, SurveySettings, TlsFiles, TraceSettings,
 };
 pub use shape::Shape;
 pub use show::{Effective, Setting};
 pub use site::{Conditions, Rule, Site};
 pub use site_list::SiteList;
 pub use strict::FILE_BYTES_MAX;
-pub use survey_keys::SurveySettings;
 pub use token::{Grant, InvalidHash, Right, Scope, Token, TokenHash};
-pub use trace_keys::TraceSettings;
 pub use units::{AutoSpan, ByteSize, InvalidUnit, Span};
 pub use unix_upstream::UnixUpstream;
 pub use value::{Field, Row, Secret, Value};

@@ -1,8 +1,7 @@
 //! The defaults of the memory budgets, which follow the machine.
 
-use crate::node_keys::NODE;
 use crate::problem::Origin;
-use crate::settings::NodeSettings;
+use crate::settings::{NODE, NodeSettings};
 use crate::strict::{ParsedSource, read_override};
 
 const MIB: u64 = 1 << 20;

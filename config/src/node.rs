@@ -5,10 +5,9 @@ use std::path::Path;
 use crate::key_spec::Reload;
 use crate::layers::{MergedLayers, merge, read_env, read_flags};
 use crate::memory_budgets::machine_defaults;
-use crate::node_keys::NODE;
 use crate::problem::{Fault, Origin, Problem, Problems};
 use crate::rules::RULES;
-use crate::settings::NodeSettings;
+use crate::settings::{NODE, NodeSettings};
 use crate::show::Effective;
 use crate::strict::{ParsedSource, SecretFiles, SourceValues, read_file, read_text};
 
