@@ -1,24 +1,344 @@
-//! Typed settings for access control, CORS and security headers, and the rules between their fields.
+//! The settings for access control and CORS, and the rules between their fields.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use http::Uri;
 
+use crate::declaration::{declare_settings, nested, or_empty};
+use crate::key_spec::{FILE, HOUR, KeySpec, Kind, joined, span};
+use crate::shape::Shape;
 use crate::table_rules::BrokenRule;
+use crate::token::{Grant, grants_of};
+use crate::token_keys::GRANT;
+use crate::units::Span;
 use crate::value::{Row, Secret};
 
 /// The shortest key for signed URLs. A shorter one could be guessed offline from one link.
 const SIGNING_KEY_CHARS_MIN: usize = 32;
 
-/// `access`: the credentials that a request needs.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct AccessSpec {
-    /// `None` for `access = "off"`.
-    pub method: Option<AccessMethod>,
-    /// Whether the origin also gets the credentials.
-    pub pass_credentials: bool,
+static LABEL: Kind = Kind::Text(Shape::Label);
+static METHOD: Kind = Kind::Text(Shape::Method);
+static WEB_ORIGIN: Kind = Kind::Text(Shape::Origin);
+static FIELD_NAME: Kind = Kind::Text(Shape::FieldName);
+static FREE_FIELD_NAME: Kind = Kind::Text(Shape::FreeFieldName);
+const HEADERS: Kind = Kind::OneOrMore { item: &FIELD_NAME, max: 64 };
+/// An `http://` or `https://` URL, which may have a query. [`url_rule`] checks it.
+pub(crate) const URL: Kind = Kind::Text(Shape::FieldValue);
+
+static JWT: &[KeySpec] = joined!(JWT_ISSUER, JWT_OF_SITE);
+pub(crate) static JWT_TOKEN: &[KeySpec] = joined!(JWT_OF_API, JWT_ISSUER);
+
+declare_settings! {
+    /// `access`: the credentials that a request needs.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct AccessSpec: FromRow;
+    ACCESS = "access." {
+        "mode" {
+            doc: "Needs no credentials. access = \"off\" in a rule opens part of a protected site.",
+            kind: Kind::Choice(&["off"]),
+            with: example("off"),
+            level: 3,
+        },
+        "jwt" {
+            doc: "Requires a JWT, signed with RS256, ES256 or EdDSA.",
+            kind: Kind::Table { fields: JWT, short: None },
+            with: example("{ jwks_url = \"https://login.example/jwks\", issuer = \"https://login.example/\", audience = \"shop\" }"),
+            level: 3,
+        },
+        "signed_url" {
+            doc: "Requires a URL that `isochrone sign` or the application has signed.",
+            kind: Kind::Table { fields: SIGNED_URL, short: None },
+            with: example("{ key = \"replace this with: openssl rand -hex 32\" }"),
+            level: 3,
+        },
+        "basic" {
+            doc: "Requires a user name and password (HTTP Basic authentication).",
+            kind: Kind::Table { fields: BASIC, short: None },
+            with: example("{ users = { alice = \"$2y$05$Xd4Ss6DOfWXnsLVFvDxLFeu3jGBcLXU0vDfvWBg9Y4DWeNc7CrSQq\" } }"),
+            level: 3,
+        },
+        "forward" {
+            doc: "Lets another service decide, like nginx's auth_request.",
+            kind: Kind::Table { fields: FORWARD, short: Some("url") },
+            with: example("\"http://login.internal:4180/\""),
+            level: 3,
+        },
+        /// `None` for `access = "off"`.
+        field method: Option<AccessMethod> = method_of,
+        "pass_credentials" {
+            doc: "Whether the origin also gets Authorization and the JWT's cookie. The usual rules for such requests then decide what is \
+                  cached.",
+            kind: Kind::Bool,
+            with: default("false"),
+            level: 3,
+            field pass_credentials: bool = or_empty(Row::boolean),
+        },
+    }
+
+    SIGNED_URL = "access.signed_url." {
+        "key" {
+            doc: "The secret that signs URLs, at least 32 characters long.",
+            kind: Kind::Text(Shape::Label),
+            with: required().secret().example("replace this with: openssl rand -hex 32"),
+            level: 3,
+        },
+        "previous_key" {
+            doc: "A second secret that is accepted, so that links stay valid while the key is rotated.",
+            kind: Kind::Text(Shape::Label),
+            with: secret().example("the value that key had before it was changed"),
+            level: 3,
+        },
+    }
+
+    /// What makes a JWT valid, in `access.jwt` and in `[[jwt_token]]`.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct JwtIssuerSpec: FromRow;
+    JWT_ISSUER = "access.jwt." {
+        "jwks_url" {
+            doc: "The URL of the issuer's public keys (JWKS). They are fetched again every five minutes.",
+            kind: URL,
+            with: required().example("https://login.example/.well-known/jwks.json"),
+            level: 3,
+            field jwks_url: String = or_empty(Row::string),
+        },
+        "ca" {
+            doc: "The CA bundle that verifies jwks_url. The file must exist on every daemon. Defaults to the system's trust store.",
+            kind: FILE,
+            with: example("/etc/isochrone/login-ca.pem"),
+            level: 3,
+            field ca: Option<String> = Row::string,
+        },
+        "issuer" {
+            doc: "The exact value of the claim iss.",
+            kind: Kind::Text(Shape::Label),
+            with: required().example("https://login.example/"),
+            level: 3,
+            field issuer: String = or_empty(Row::string),
+        },
+        "audience" {
+            doc: "The claim aud must have one of these values. In a token without aud, client_id must.",
+            kind: Kind::OneOrMore { item: &LABEL, max: 32 },
+            with: required().example("shop"),
+            level: 3,
+            field audiences: Vec<String> = Row::texts,
+        },
+        "require" {
+            doc: "Claims that must have this value, or contain it if they are a list. A name with dots selects a nested claim.",
+            kind: Kind::Map { name: Shape::Label, item: &LABEL, max: 32 },
+            with: example("{ plan = \"premium\" }"),
+            level: 3,
+            field required: BTreeMap<String, String> = Row::texts_by_name,
+        },
+    }
+
+    /// `access.jwt`.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct JwtSpec: FromRow;
+    JWT_OF_SITE = "access.jwt." {
+        /// What makes a token valid.
+        field issuer: JwtIssuerSpec = JwtIssuerSpec::of,
+        "cookie" {
+            doc: "The cookie that has the token, for requests without Authorization: Bearer.",
+            kind: Kind::Text(Shape::Label),
+            with: example("jwt"),
+            level: 3,
+            field cookie: Option<String> = Row::string,
+        },
+        "headers" {
+            doc: "Headers for the origin, each with the claim that it carries. Their values are part of the cache key.",
+            kind: Kind::Map { name: Shape::FreeFieldName, item: &LABEL, max: 32 },
+            with: example("{ X-Tenant = \"tenant\" }"),
+            level: 3,
+            field headers: BTreeMap<String, String> = Row::texts_by_name,
+        },
+        "key_claims" {
+            doc: "Further claims that are part of the cache key.",
+            kind: Kind::OneOrMore { item: &LABEL, max: 32 },
+            with: example("plan"),
+            level: 3,
+            field key_claims: Vec<String> = Row::texts,
+        },
+    }
+
+    /// `[[jwt_token]]`: JWTs that the API accepts as bearer tokens.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct JwtToken: FromRow;
+    JWT_OF_API = "jwt_token." {
+        "name" {
+            doc: "The name in logs, where the claim sub follows it. It must be unique in the file.",
+            kind: Kind::Text(Shape::Label),
+            with: required().unique().example("ci"),
+            field name: String = or_empty(Row::string),
+        },
+        /// What makes a token valid.
+        field issuer: JwtIssuerSpec = JwtIssuerSpec::of,
+        "rights" {
+            doc: "The access rights of each valid token. An empty list allows nothing.",
+            kind: Kind::Tables(GRANT),
+            with: required(),
+            /// See [`crate::Token::rights`].
+            field rights: Vec<Grant> = |row, _| grants_of(row).unwrap_or_default(),
+        },
+    }
+
+    /// `access.basic`.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct BasicSpec: FromRow;
+    BASIC = "access.basic." {
+        "users" {
+            doc: "User names, each with a bcrypt hash of the password, as `htpasswd -nB NAME` prints it.",
+            kind: Kind::Map { name: Shape::Label, item: &LABEL, max: 1024 },
+            with: required().secret().example("{ alice = \"$2y$05$Xd4Ss6DOfWXnsLVFvDxLFeu3jGBcLXU0vDfvWBg9Y4DWeNc7CrSQq\" }"),
+            level: 3,
+            field users: BTreeMap<String, Secret> = password_hashes,
+        },
+        "realm" {
+            doc: "The name of the protected area, which some browsers show.",
+            kind: Kind::Text(Shape::Label),
+            with: default("Restricted"),
+            level: 3,
+            field realm: String = or_empty(Row::string),
+        },
+        "user_header" {
+            doc: "A header that passes the user name to the origin. It is part of the cache key.",
+            kind: Kind::Text(Shape::FreeFieldName),
+            with: example("X-User"),
+            level: 3,
+            field user_header: Option<String> = Row::string,
+        },
+    }
+
+    /// `access.forward`.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct ForwardSpec: FromRow;
+    FORWARD = "access.forward." {
+        "url" {
+            doc: "The service that decides. A 2xx response admits the request. The client gets any 3xx or 4xx response.",
+            kind: URL,
+            with: required().example("http://login.internal:4180/"),
+            level: 3,
+            field url: String = or_empty(Row::string),
+        },
+        "ca" {
+            doc: "The CA bundle that verifies url. The file must exist on every daemon. Defaults to the system's trust store.",
+            kind: FILE,
+            with: example("/etc/isochrone/auth-ca.pem"),
+            level: 3,
+            field ca: Option<String> = Row::string,
+        },
+        "request_headers" {
+            doc: "The client's headers that the service gets.",
+            kind: HEADERS,
+            with: default("Authorization, Cookie, Accept, X-Requested-With"),
+            level: 3,
+            field request_headers: Vec<String> = Row::texts,
+        },
+        "response_headers" {
+            doc: "The service's response headers that the origin gets. Their values are part of the cache key.",
+            kind: Kind::OneOrMore { item: &FREE_FIELD_NAME, max: 32 },
+            with: default(""),
+            level: 3,
+            field response_headers: Vec<String> = Row::texts,
+        },
+        "send_url" {
+            doc: "Whether the service gets the request's method and URL. Without them, one cached verdict covers all URLs of a host.",
+            kind: Kind::Bool,
+            with: default("true"),
+            level: 3,
+            field send_url: bool = or_empty(Row::boolean),
+        },
+        "ttl" {
+            doc: "How long a 2xx verdict is reused for requests that would send the service the same.",
+            kind: span(Span::millis(0), HOUR),
+            with: default("0s"),
+            level: 3,
+            field ttl: Duration = or_empty(Row::time),
+        },
+        "timeout" {
+            doc: "The timeout for the service's response. After it, the client gets 503.",
+            kind: span(Span::millis(10), HOUR),
+            with: default("5s"),
+            level: 3,
+            field timeout: Duration = or_empty(Row::time),
+        },
+    }
+
+    /// `cors`.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct CorsSpec: FromRow;
+    CORS = "cors." {
+        "origins" {
+            doc: "The web origins whose scripts may read responses.",
+            kind: Kind::OneOrMore { item: &WEB_ORIGIN, max: 256 },
+            with: required().example("https://app.example"),
+            level: 3,
+            field origins: Vec<String> = Row::texts,
+        },
+        "methods" {
+            doc: "The methods that they may use.",
+            kind: Kind::OneOrMore { item: &METHOD, max: 32 },
+            with: default("GET, HEAD, POST"),
+            level: 3,
+            field methods: Vec<String> = Row::texts,
+        },
+        "headers" {
+            doc: "The request headers that they may send. \"*\" allows all.",
+            kind: HEADERS,
+            with: default("Authorization, Content-Type"),
+            level: 3,
+            field headers: Vec<String> = Row::texts,
+        },
+        "expose" {
+            doc: "The response headers that they may read, besides those that browsers always allow.",
+            kind: HEADERS,
+            with: default(""),
+            level: 3,
+            field expose: Vec<String> = Row::texts,
+        },
+        "credentials" {
+            doc: "Whether they may send cookies. This cannot be combined with the origin \"*\".",
+            kind: Kind::Bool,
+            with: default("false"),
+            level: 3,
+            field credentials: bool = or_empty(Row::boolean),
+        },
+        "max_age" {
+            doc: "How long browsers reuse the response to a preflight request.",
+            kind: span(Span::millis(0), Span::secs(86_400)),
+            with: default("10min"),
+            level: 3,
+            field max_age: Duration = or_empty(Row::time),
+        },
+    }
+
+    /// `client_certificates`.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct ClientCertificateSpec: FromRow;
+    CLIENT_CERTIFICATES = "client_certificates." {
+        "ca" {
+            doc: "The CA bundle that verifies clients' certificates, in PEM format. The file must exist on every daemon.",
+            kind: FILE,
+            with: required().example("/etc/isochrone/clients-ca.pem"),
+            level: 3,
+            field ca: String = or_empty(Row::string),
+        },
+        "subject_header" {
+            doc: "A header that passes the certificate's subject to the origin. It is part of the cache key.",
+            kind: Kind::Text(Shape::FreeFieldName),
+            with: example("X-Client-Subject"),
+            level: 3,
+            field subject_header: Option<String> = Row::string,
+        },
+    }
 }
 
 /// A kind of credential.
@@ -35,170 +355,16 @@ pub enum AccessMethod {
     Forward(ForwardSpec),
 }
 
-/// What makes a JWT valid.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct JwtIssuerSpec {
-    /// The URL of the public keys.
-    pub jwks_url: String,
-    /// The file with the CAs that verify that URL.
-    pub ca: Option<String>,
-    /// The value of `iss`.
-    pub issuer: String,
-    /// The accepted values of `aud`.
-    pub audiences: Vec<String>,
-    /// Claims, each with the value that it must have or contain.
-    pub required: BTreeMap<String, String>,
+fn method_of(access: &Row) -> Option<AccessMethod> {
+    let keys = |row: &Row| SIGNED_URL.iter().filter_map(|key| row.secret(key.path)).collect();
+    (nested(access, "jwt").map(AccessMethod::Jwt))
+        .or_else(|| access.table("signed_url").map(keys).map(AccessMethod::SignedUrl))
+        .or_else(|| nested(access, "basic").map(AccessMethod::Basic))
+        .or_else(|| nested(access, "forward").map(AccessMethod::Forward))
 }
 
-/// `access.jwt`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct JwtSpec {
-    /// What makes a token valid.
-    pub issuer: JwtIssuerSpec,
-    /// The cookie that may have the token.
-    pub cookie: Option<String>,
-    /// Upstream headers, each with its claim.
-    pub headers: BTreeMap<String, String>,
-    /// Further claims for the cache key.
-    pub key_claims: Vec<String>,
-}
-
-/// `access.basic`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct BasicSpec {
-    /// The bcrypt hash of each user's password.
-    pub users: BTreeMap<String, Secret>,
-    /// The realm in `WWW-Authenticate`.
-    pub realm: String,
-    /// The upstream header for the user name.
-    pub user_header: Option<String>,
-}
-
-/// `access.forward`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ForwardSpec {
-    /// The service's URL.
-    pub url: String,
-    /// The file with the CAs that verify that URL.
-    pub ca: Option<String>,
-    /// The client's headers that the service gets.
-    pub request_headers: Vec<String>,
-    /// The service's headers that the origin gets.
-    pub response_headers: Vec<String>,
-    /// Whether the service gets the request's method and URL.
-    pub send_url: bool,
-    /// How long a verdict that admits is reused.
-    pub ttl: Duration,
-    /// The timeout for the service's response.
-    pub timeout: Duration,
-}
-
-/// `cors`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct CorsSpec {
-    /// The allowed web origins, or `*`.
-    pub origins: Vec<String>,
-    /// The allowed methods.
-    pub methods: Vec<String>,
-    /// The allowed request headers, or `*`.
-    pub headers: Vec<String>,
-    /// The response headers that scripts may read.
-    pub expose: Vec<String>,
-    /// Whether requests may have cookies.
-    pub credentials: bool,
-    /// How long browsers reuse a preflight response.
-    pub max_age: Duration,
-}
-
-/// `client_certificates`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ClientCertificateSpec {
-    /// The file with the CAs that verify clients.
-    pub ca: String,
-    /// The upstream header for the certificate's subject.
-    pub subject_header: Option<String>,
-}
-
-impl AccessSpec {
-    pub(crate) fn of(row: &Row) -> Self {
-        let jwt = |row: &Row| JwtSpec {
-            issuer: JwtIssuerSpec::of(row),
-            cookie: row.string("cookie"),
-            headers: row.texts_by_name("headers"),
-            key_claims: row.texts("key_claims"),
-        };
-        let basic = |row: &Row| BasicSpec {
-            users: row.texts_by_name("users").into_iter().map(|(name, hash)| (name, Secret::new(hash))).collect(),
-            realm: row.string("realm").unwrap_or_default(),
-            user_header: row.string("user_header"),
-        };
-        let forward = |row: &Row| ForwardSpec {
-            url: row.string("url").unwrap_or_default(),
-            ca: row.string("ca"),
-            request_headers: row.texts("request_headers"),
-            response_headers: row.texts("response_headers"),
-            send_url: row.boolean("send_url").unwrap_or(true),
-            ttl: row.time("ttl").unwrap_or_default(),
-            timeout: row.time("timeout").unwrap_or_default(),
-        };
-        let keys = |row: &Row| ["key", "previous_key"].into_iter().filter_map(|name| row.secret(name)).collect();
-        let method = (row.table("jwt").map(jwt).map(AccessMethod::Jwt))
-            .or_else(|| row.table("signed_url").map(keys).map(AccessMethod::SignedUrl))
-            .or_else(|| row.table("basic").map(basic).map(AccessMethod::Basic))
-            .or_else(|| row.table("forward").map(forward).map(AccessMethod::Forward));
-        Self { method, pass_credentials: row.boolean("pass_credentials").unwrap_or_default() }
-    }
-}
-
-impl JwtIssuerSpec {
-    pub(crate) fn of(row: &Row) -> Self {
-        Self {
-            jwks_url: row.string("jwks_url").unwrap_or_default(),
-            ca: row.string("ca"),
-            issuer: row.string("issuer").unwrap_or_default(),
-            audiences: row.texts("audience"),
-            required: row.texts_by_name("require"),
-        }
-    }
-}
-
-impl CorsSpec {
-    pub(crate) fn of(row: &Row) -> Self {
-        Self {
-            origins: row.texts("origins"),
-            methods: row.texts("methods"),
-            headers: row.texts("headers"),
-            expose: row.texts("expose"),
-            credentials: row.boolean("credentials").unwrap_or_default(),
-            max_age: row.time("max_age").unwrap_or_default(),
-        }
-    }
-}
-
-impl ClientCertificateSpec {
-    pub(crate) fn of(row: &Row) -> Self {
-        Self { ca: row.string("ca").unwrap_or_default(), subject_header: row.string("subject_header") }
-    }
-}
-
-/// The headers that `security_headers` stands for.
-pub(crate) fn security_headers_of(row: &Row) -> BTreeMap<String, String> {
-    let subdomains = if row.boolean("hsts_subdomains") == Some(true) { "; includeSubDomains" } else { "" };
-    let headers = [
-        ("strict-transport-security", row.time("hsts").map(|time| format!("max-age={}{subdomains}", time.as_secs()))),
-        ("x-content-type-options", Some("nosniff".to_owned())),
-        ("x-frame-options", row.string("frame_options").filter(|value| value != "off")),
-        ("referrer-policy", row.string("referrer_policy")),
-        ("content-security-policy", row.string("content_security_policy")),
-    ];
-    let headers = headers.into_iter().filter(|_| row.boolean("on") != Some(false));
-    headers.filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
+fn password_hashes(table: &Row, name: &str) -> BTreeMap<String, Secret> {
+    table.texts_by_name(name).into_iter().map(|(user, hash)| (user, Secret::new(hash))).collect()
 }
 
 /// Checks that a field, if it is set, is an `http://` or `https://` URL without credentials.

@@ -17,21 +17,21 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster_keys::CLUSTER;
+use crate::declaration::FromRow;
 use crate::hidden_origins::{fit, hide_origins, plain_text, without_origins};
 use crate::layers::merge;
 use crate::node::deserialization_failed;
 use crate::origin_rules::origin_problems;
 use crate::problem::{Fault, Origin, Problem, Problems};
+use crate::site::Site;
 use crate::site_list::{ListedSite, SiteList};
 use crate::strict::{CLUSTER_FILE_BYTES_MAX, ParsedSource, SecretFiles, read_file, read_text_within};
 use crate::token::Token;
 use crate::units::{ByteSize, Span};
 use crate::value::{Row, Value};
-use crate::written_origin::site_of;
 use deprecated::SiteCopies;
 use preset_expansion::with_preset;
 use sections::{SectionedFile, inline_files};
-pub use services::JwtToken;
 use services::ServiceSettings;
 use site_source::{SiteSource, WrittenOrigins, take_origins};
 
@@ -208,7 +208,7 @@ struct RawCluster {
     removed_namespaces: Option<BTreeSet<Namespace>>,
     namespace: Vec<RawNamespace>,
     token: Vec<Token>,
-    /// Origins are built by [`site_of`] instead, because they have too many forms for one struct.
+    /// Origins are built by `Site::of` instead, because they have too many forms for one struct.
     #[serde(rename = "origin")]
     _origin: IgnoredAny,
 }
@@ -457,7 +457,7 @@ fn finish(mut source: ParsedSource, path: &Path) -> Result<ClusterSpec, Problems
     Problems::none_of(problems)?;
     let spec = written.map(build_spec).ok_or_else(|| Problems::one(deserialization_failed()))?;
     Problems::none_of(services.redis_problems(path, &spec))?;
-    let sites = origins.iter().map(|row| site_of(&with_preset(row)).into()).collect();
+    let sites = origins.iter().map(|row| Site::of(&with_preset(row)).into()).collect();
     Ok(ClusterSpec { services, ..spec }.with_sites(sites, origins.into_iter().map(SiteSource::of_table).collect()))
 }
 

@@ -1,11 +1,11 @@
 //! The schema of the cluster file.
 
-use crate::access_keys::JWT_TOKEN;
-use crate::acme_keys::ACME;
+use crate::access::JWT_TOKEN;
+use crate::acme::ACME;
 use crate::key_spec::{KeySpec, Kind};
-use crate::origin_keys::ORIGIN;
 use crate::schema::{Schema, Section};
 use crate::shape::Shape;
+use crate::site::ORIGIN;
 use crate::token_keys::TOKEN;
 use crate::units::{ByteSize, Span};
 
@@ -38,7 +38,7 @@ const KEYS: &[KeySpec] = &[
          name from this list and declare it again.",
     )
     .example("old-orders"),
-    KeySpec::new("acme", Kind::Table { fields: &ACME, short: None }, "The CA for origins with acme = true. Defaults to Let's Encrypt.")
+    KeySpec::new("acme", Kind::Table { fields: ACME, short: None }, "The CA for origins with acme = true. Defaults to Let's Encrypt.")
         .example("{ email = \"ops@shop.example\" }"),
     KeySpec::new("audit", Kind::Table { fields: AUDIT, short: None }, "The audit log of administrative changes and purges.")
         .example("{ retention = \"365d\" }"),
@@ -54,7 +54,7 @@ const KEYS: &[KeySpec] = &[
     .default(""),
     KeySpec::new(
         "jwt_token",
-        Kind::Tables(&JWT_TOKEN),
+        Kind::Tables(JWT_TOKEN),
         "JWTs that every daemon accepts as bearer tokens. The first table that fits applies.",
     ),
     KeySpec::new(
@@ -64,7 +64,7 @@ const KEYS: &[KeySpec] = &[
     ),
     KeySpec::new(
         "origin",
-        Kind::Tables(&ORIGIN),
+        Kind::Tables(ORIGIN),
         "Sites behind the caching proxy, served by every daemon that has proxy.listen. Only hosts and upstreams are required. A change is \
          active everywhere once `isochrone apply` returns, and closes no connections.",
     )

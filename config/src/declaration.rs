@@ -1,6 +1,8 @@
 //! The macro that derives everything about a setting from one declaration.
 
-use crate::value::Row;
+use crate::key_spec::KeySpec;
+use crate::strict::default_of;
+use crate::value::{Field, Row};
 
 /// Declares structs of settings. Each is followed by its TOML tables, as `CONSTANT = "prefix." { entries }`. The constant is the table's
 /// schema, and the prefix completes its settings' names. The first table is the struct's own, and the others are beside or below it.
@@ -84,6 +86,12 @@ pub(crate) use {declare_settings, implement};
 pub(crate) trait FromRow: Sized {
     /// Reads a table that has been validated against the schema, and so has its defaults.
     fn of(row: &Row) -> Self;
+
+    /// Reads a table that sets none of these keys.
+    fn of_defaults(keys: &[KeySpec]) -> Self {
+        let default = |key: &KeySpec| Some((key.path.to_owned(), Field { value: default_of(key)?, line: None }));
+        Self::of(&Row { line: None, fields: keys.iter().filter_map(default).collect() })
+    }
 }
 
 /// Reads a struct's fields from its own table, which has this prefix.
@@ -105,4 +113,19 @@ impl FieldReader<'_> {
     pub(crate) fn field<T>(&self, read: fn(&Row) -> T) -> T {
         read(self.row)
     }
+}
+
+/// Adapts a reader to a field that is not an `Option`. A setting that is required or has a default is never absent from its table.
+pub(crate) fn or_empty<T: Default>(read: fn(&Row, &str) -> Option<T>) -> impl Fn(&Row, &str) -> T {
+    move |table, name| read(table, name).unwrap_or_default()
+}
+
+/// Reads a table that has a struct of its own.
+pub(crate) fn nested<T: FromRow>(table: &Row, name: &str) -> Option<T> {
+    table.table(name).map(T::of)
+}
+
+/// Reads a list of such tables.
+pub(crate) fn nested_list<T: FromRow>(table: &Row, name: &str) -> Vec<T> {
+    table.tables(name).map(T::of).collect()
 }

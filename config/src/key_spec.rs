@@ -107,7 +107,7 @@ impl KeySpec {
 }
 
 /// Concatenates two lists of keys at compile time. `N` is the sum of their lengths.
-pub(crate) const fn joined<const N: usize>(first: &[KeySpec], second: &[KeySpec]) -> [KeySpec; N] {
+pub(crate) const fn concatenate<const N: usize>(first: &[KeySpec], second: &[KeySpec]) -> [KeySpec; N] {
     let mut all = [first[0]; N];
     let mut i = 0;
     while i < N {
@@ -116,6 +116,16 @@ pub(crate) const fn joined<const N: usize>(first: &[KeySpec], second: &[KeySpec]
     }
     all
 }
+
+/// Concatenates any number of constant lists of keys.
+macro_rules! joined {
+    ($last:ident) => { $last };
+    ($first:ident, $($rest:ident),+) => {
+        &$crate::key_spec::concatenate::<{ $first.len() $(+ $rest.len())+ }>($first, joined!($($rest),+))
+    };
+}
+
+pub(crate) use joined;
 
 /// The environment variable of that dotted path.
 pub(crate) fn env_name(path: &str) -> String {
@@ -269,7 +279,9 @@ fn names(fields: &[KeySpec]) -> String {
 }
 
 pub(crate) const ADDRESS: Kind = Kind::Text(Shape::Address);
+pub(crate) const FILE: Kind = Kind::Text(Shape::AbsolutePath);
 pub(crate) const PATH: Kind = Kind::Text(Shape::Path);
+pub(crate) const CLIENT_RANGES: Kind = Kind::OneOrMore { item: &Kind::Text(Shape::AddressRange), max: 4096 };
 pub(crate) static HOST_PORT: Kind = Kind::Text(Shape::HostPort);
 
 pub(crate) const fn bytes(min: ByteSize, max: ByteSize) -> Kind {

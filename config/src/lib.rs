@@ -38,9 +38,7 @@
 //! ```
 
 mod access;
-mod access_keys;
 mod acme;
-mod acme_keys;
 mod cluster;
 mod cluster_keys;
 mod declaration;
@@ -53,7 +51,6 @@ mod memory_budgets;
 mod nearest;
 mod node;
 mod origin;
-mod origin_keys;
 mod origin_rules;
 mod placeholder;
 mod presets;
@@ -76,13 +73,12 @@ mod units;
 mod unix_upstream;
 mod value;
 mod web;
-mod written_origin;
 
-pub use access::{AccessMethod, AccessSpec, BasicSpec, ClientCertificateSpec, CorsSpec, ForwardSpec, JwtIssuerSpec, JwtSpec};
+pub use access::{AccessMethod, AccessSpec, BasicSpec, ClientCertificateSpec, CorsSpec, ForwardSpec, JwtIssuerSpec, JwtSpec, JwtToken};
 pub use acme::{AcmeSpec, CaSpec, ChallengeKind, DnsSpec, SiteAcmeSpec};
 pub use cluster::changes::{Change, diff};
 pub use cluster::deprecated::Keeping;
-pub use cluster::{CacheSettings, ClusterSpec, JwtToken, Mode, NamespaceReplication, NamespaceSpec, REPLICAS_MAX, RESERVED, Retention};
+pub use cluster::{CacheSettings, ClusterSpec, Mode, NamespaceReplication, NamespaceSpec, REPLICAS_MAX, RESERVED, Retention};
 pub use cluster_keys::CLUSTER;
 pub use deprecated::{OriginSpec, RouteExtensions, RouteSpec, RuleMatch, RuleSpec, SharedSite, SiteSpec};
 pub use hidden_origins::{hide_origins, reveal_origins, stored_text};

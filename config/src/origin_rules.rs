@@ -5,10 +5,11 @@ use std::path::Path;
 
 use crate::access::{access_rules, cors_rules, jwt_rules, signed_url_rules, url_rule};
 use crate::acme::{on_demand_rules, site_acme_rules};
+use crate::declaration::FromRow;
 use crate::problem::{Fault, Origin, Problem};
+use crate::site::Site;
 use crate::table_rules::{BrokenRule, TablePath, problem};
 use crate::value::{Row, Value};
-use crate::written_origin::site_of;
 
 /// Returns every rule violation in these origins.
 pub(crate) fn origin_problems(file: &Path, rows: &[Row]) -> Vec<Problem> {
@@ -63,7 +64,7 @@ fn duplicate_hosts(file: &Path, rows: &[Row]) -> Vec<Problem> {
 
 /// Checks that no explicit name equals the first host of an unnamed origin, which is that origin's name.
 fn duplicate_names(file: &Path, rows: &[Row]) -> Vec<Problem> {
-    let unnamed: BTreeSet<String> = rows.iter().filter(|row| row.text("name").is_none()).map(|row| site_of(row).name).collect();
+    let unnamed: BTreeSet<String> = rows.iter().filter(|row| row.text("name").is_none()).map(|row| Site::of(row).name).collect();
     let is_taken = |row: &Row| row.text("name").is_some_and(|name| unnamed.contains(name));
     let blame = |(i, row)| {
         let rule = "this name is taken by an origin without a name, which is named after its first host".to_owned();

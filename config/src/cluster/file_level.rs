@@ -24,43 +24,22 @@ use http::Uri;
 use super::ClusterSpec;
 use crate::hidden_origins::is_packed;
 use crate::key_spec::{KeySpec, Kind};
-use crate::origin_keys::{BACKEND, ORIGIN};
 use crate::placeholder::{Placeholder, placeholders};
-use crate::route;
+use crate::route::{self, BACKEND};
+use crate::site::{self, ORIGIN};
 use crate::strict::join;
 use crate::token::Token;
 use crate::unix_upstream::UnixUpstream;
 use crate::value::Row;
+use crate::{access, acme, origin};
 
 const FILE_LEVEL: u32 = 9;
 
 /// Names separated by spaces, by the level that introduced them.
 type NamesByLevel = [&'static str; FILE_LEVEL as usize + 1];
 
-/// The settings of origins and rules that are not declared with their level in `route/settings.rs`.
-const SETTINGS: NamesByLevel = [
-    "name hosts upstreams upstreams.url upstreams.weight upstreams.backup profile preset purge purge.clients purge.key_sha256 purge.path \
-     purge.refresh purge.hostless rule match match.path match.method match.header match.cookie match.query match.client health \
-     health.path health.every health.timeout health.down health.up balance host connect_timeout first_byte_timeout between_bytes_timeout \
-     keep_alive tries retry_on_5xx max_fails fail_time slow_start max_connections max_pending http2 send_proxy tls tls.ca tls.cert \
-     tls.key tls.insecure errors isolation deny maintenance maintenance.on maintenance.allow",
-    "",
-    "",
-    "acme acme.on acme.redirect acme.ask acme.allow client_certificates client_certificates.ca client_certificates.subject_header \
-     access.mode access.pass_credentials access.jwt access.jwt.jwks_url access.jwt.ca access.jwt.issuer access.jwt.audience \
-     access.jwt.require access.jwt.cookie access.jwt.headers access.jwt.key_claims access.signed_url access.signed_url.key \
-     access.signed_url.previous_key access.basic access.basic.users access.basic.realm access.basic.user_header access.forward \
-     access.forward.url access.forward.ca access.forward.request_headers access.forward.response_headers access.forward.send_url \
-     access.forward.ttl access.forward.timeout cors.origins cors.methods cors.headers cors.expose cors.credentials cors.max_age \
-     security_headers.on security_headers.hsts security_headers.hsts_subdomains security_headers.frame_options \
-     security_headers.referrer_policy security_headers.content_security_policy",
-    "",
-    "",
-    "",
-    "match.cookie_value match.query_value match.scheme",
-    "",
-    "",
-];
+/// The levels of the settings of origins and rules, from each module that declares some.
+const ORIGIN_LEVELS: [&[(&str, u32)]; 5] = [site::LEVELS, origin::LEVELS, route::LEVELS, access::LEVELS, acme::LEVELS];
 
 const PRESETS: NamesByLevel = [
     "wordpress drupal magento shopware typo3 symfony api-platform",
@@ -121,7 +100,7 @@ fn service_level(key: &str) -> u32 {
 
 /// What one origin needs, as it was written.
 pub(crate) fn origin_requirement(origin: &Row) -> Option<FileRequirement> {
-    highest([setting_requirement(&ORIGIN, "", origin), value_requirement(origin)])
+    highest([setting_requirement(ORIGIN, "", origin), value_requirement(origin)])
 }
 
 fn setting_requirement(keys: &'static [KeySpec], prefix: &str, row: &Row) -> Option<FileRequirement> {
@@ -184,7 +163,7 @@ fn level_among(levels: &[(&str, u32)], path: &str) -> Option<u32> {
 }
 
 fn setting_level(path: &str) -> Option<u32> {
-    level_among(route::LEVELS, path).or_else(|| listed_level(&SETTINGS, path))
+    ORIGIN_LEVELS.iter().find_map(|levels| level_among(levels, path))
 }
 
 fn needs(level: u32, feature: impl FnOnce() -> String) -> Option<FileRequirement> {
@@ -206,7 +185,7 @@ mod tests {
             let path = join(prefix, key.path);
             assert!(
                 setting_level(&path).is_some_and(|level| level <= FILE_LEVEL),
-                "list `{path}` in SETTINGS, under a level that is not released yet"
+                "declare `{path}` with a level that is not released yet"
             );
             assert_listed(key.kind.fields(), prefix_below(key, &path));
         }
@@ -214,7 +193,7 @@ mod tests {
 
     #[test]
     fn every_setting_and_preset_has_a_level() {
-        assert_listed(&ORIGIN, "");
+        assert_listed(ORIGIN, "");
         for name in PRESET_NAMES {
             assert!(listed_level(&PRESETS, name).is_some(), "list `{name}` in PRESETS, under a level that is not released yet");
         }

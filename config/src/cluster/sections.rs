@@ -18,13 +18,13 @@ use super::preset_expansion::with_preset;
 use super::site_source::{SiteSource, SiteText, shift_lines, take_origins};
 use super::{ClusterSpec, finish};
 use crate::cluster_keys::CLUSTER;
+use crate::declaration::FromRow;
 use crate::hidden_origins::push_hidden;
 use crate::key_spec::Kind;
-use crate::origin_keys::ORIGIN;
 use crate::origin_rules::origin_problems;
+use crate::site::{ORIGIN, Site};
 use crate::site_list::ListedSite;
 use crate::strict::{SecretFiles, read_file};
-use crate::written_origin::site_of;
 
 /// An origin can reference a file only if its text has one of these. A backslash may be an escape in a quoted key.
 const FILE_REFERENCE_SIGNS: [&str; 5] = ["_file", "errors", "\\u", "\\U", "\\x"];
@@ -78,7 +78,7 @@ impl SectionedFile {
         let sections = split(text);
         let origins: Vec<&str> = sections.iter().filter(|section| section.is_origin).map(|section| section.text).collect();
         let count = origins.len();
-        if count == 0 || count > Kind::tables_max(&ORIGIN) {
+        if count == 0 || count > Kind::tables_max(ORIGIN) {
             return None;
         }
         let known = KnownSites::of(previous, &origins);
@@ -203,7 +203,7 @@ fn parse_site(section: &Section<'_>, path: &Path, files: SecretFiles) -> Option<
     shift_lines(&mut row, section.lines_before);
     let written = (is_changed && files == SecretFiles::Refuse).then(|| section.text.into());
     let text = SiteText { filled: filled.into(), written, requirement: origin_requirement(&row) };
-    Some((site_of(&with_preset(&row)).into(), Arc::new(text)))
+    Some((Site::of(&with_preset(&row)).into(), Arc::new(text)))
 }
 
 fn fill_other(text: &str, path: &Path, files: SecretFiles) -> Option<String> {

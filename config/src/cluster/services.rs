@@ -5,30 +5,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::{ClusterSpec, Mode};
-use crate::access::{JwtIssuerSpec, jwt_rules};
+use crate::access::{JwtToken, jwt_rules};
 use crate::acme::{AcmeSpec, acme_rules, ca_rules, dns_rules};
+use crate::declaration::{FromRow, nested_list};
 use crate::problem::Problem;
 use crate::redis_keys::RedisDatabaseSpec;
 use crate::strict::ParsedSource;
 use crate::table_rules::{TablePath, problem};
-use crate::token::{Grant, grants_of};
+use crate::token::grants_of;
 use crate::value::{Field, Row};
 
 /// Their keys at the top of the file.
 const SERVICE_KEYS: [&str; 5] = ["acme", "audit", "jwt_token", "mesh", "redis_database"];
 const AUDIT_RETENTION: Duration = Duration::from_secs(90 * 86_400);
-
-/// `[[jwt_token]]`: JWTs that the API accepts as bearer tokens.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct JwtToken {
-    /// The name in logs.
-    pub name: String,
-    /// What makes a token valid.
-    pub issuer: JwtIssuerSpec,
-    /// What each valid token allows, as in [`crate::Token::rights`].
-    pub rights: Vec<Grant>,
-}
 
 /// Those of [`SERVICE_KEYS`] that the file has.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -114,12 +103,7 @@ impl ClusterSpec {
     /// The JWTs that the API accepts.
     #[must_use]
     pub fn jwt_tokens(&self) -> Vec<JwtToken> {
-        let token = |row: &Row| JwtToken {
-            name: row.string("name").unwrap_or_default(),
-            issuer: JwtIssuerSpec::of(row),
-            rights: grants_of(row).unwrap_or_default(),
-        };
-        self.services.0.tables("jwt_token").map(token).collect()
+        nested_list(&self.services.0, "jwt_token")
     }
 
     /// A line for each change of `[acme]`, `[audit]`, `[mesh]`, `[[jwt_token]]` and `[[redis_database]]` from this file to `new`.

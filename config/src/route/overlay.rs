@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::values::{BackendSettings, SecretHeaders};
+use super::values::SecretHeaders;
 use crate::origin::CacheKeySpec;
 
 pub(super) trait Overlay {
@@ -36,19 +36,6 @@ impl Overlay for BTreeMap<String, String> {
 impl Overlay for SecretHeaders {
     fn overlaid(self, rule: Self) -> Self {
         Self(self.0.overlaid(rule.0))
-    }
-}
-
-impl Overlay for BackendSettings {
-    fn overlaid(self, rule: Self) -> Self {
-        Self {
-            health: if rule.upstreams.is_some() { rule.health } else { rule.health.or(self.health) },
-            upstreams: rule.upstreams.or(self.upstreams),
-            host: rule.host.or(self.host),
-            connect_timeout: rule.connect_timeout.or(self.connect_timeout),
-            first_byte_timeout: rule.first_byte_timeout.or(self.first_byte_timeout),
-            between_bytes_timeout: rule.between_bytes_timeout.or(self.between_bytes_timeout),
-        }
     }
 }
 

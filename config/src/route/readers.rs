@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::values::EsiMode;
-use crate::access::security_headers_of;
 use crate::origin::{CacheKeySpec, QueryKeySpec, RateLimitSpec, SetCookieSpec};
 use crate::value::{Row, Value};
 
@@ -38,8 +37,19 @@ pub(super) fn esi_mode(table: &Row, name: &str) -> Option<EsiMode> {
     })
 }
 
+/// The headers that `security_headers` stands for.
 pub(super) fn security_headers(table: &Row, name: &str) -> Option<Arc<BTreeMap<String, String>>> {
-    Some(Arc::new(security_headers_of(table.table(name)?)))
+    let row = table.table(name)?;
+    let subdomains = if row.boolean("hsts_subdomains") == Some(true) { "; includeSubDomains" } else { "" };
+    let headers = [
+        ("strict-transport-security", row.time("hsts").map(|time| format!("max-age={}{subdomains}", time.as_secs()))),
+        ("x-content-type-options", Some("nosniff".to_owned())),
+        ("x-frame-options", row.string("frame_options").filter(|value| value != "off")),
+        ("referrer-policy", row.string("referrer_policy")),
+        ("content-security-policy", row.string("content_security_policy")),
+    ];
+    let headers = headers.into_iter().filter(|_| row.boolean("on") != Some(false));
+    Some(Arc::new(headers.filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()))
 }
 
 pub(super) fn rate_limit(table: &Row, name: &str) -> Option<RateLimitSpec> {

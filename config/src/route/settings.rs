@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::backend::BackendSettings;
 use super::overlay::Overlay;
 use super::readers;
-use super::values::{BackendSettings, EsiMode, SecretHeaders};
-use crate::access::{AccessSpec, CorsSpec};
-use crate::access_keys::{ACCESS, CORS, SECURITY_HEADERS};
-use crate::declaration::declare_settings;
+use super::values::{EsiMode, SecretHeaders};
+use crate::access::{ACCESS, AccessSpec, CORS, CorsSpec};
+use crate::declaration::{declare_settings, nested};
 use crate::key_spec::{KeySpec, Kind, bytes, count, span};
 use crate::origin::{CacheKeySpec, RateLimitSpec, SetCookieSpec};
 use crate::shape::Shape;
@@ -20,7 +20,6 @@ use crate::value::Row;
 const TTL: Kind = span(Span::millis(0), Span::secs(3653 * 86_400));
 static TTL_ITEM: Kind = TTL;
 static PATTERN: Kind = Kind::Text(Shape::Pattern);
-static RANGE: Kind = Kind::Text(Shape::AddressRange);
 static FIELD_NAME: Kind = Kind::Text(Shape::FieldName);
 static FREE_FIELD_NAME: Kind = Kind::Text(Shape::FreeFieldName);
 static FIELD_VALUE: Kind = Kind::Text(Shape::FieldValue);
@@ -29,7 +28,6 @@ static LANGUAGE: Kind = Kind::Text(Shape::Language);
 
 pub(crate) const PATTERNS: Kind = Kind::OneOrMore { item: &PATTERN, max: 256 };
 const HEADER_PATTERNS: Kind = Kind::Map { name: Shape::FieldName, item: &PATTERN, max: 32 };
-pub(crate) const RANGES: Kind = Kind::OneOrMore { item: &RANGE, max: 4096 };
 
 const fn table(fields: &'static [KeySpec]) -> Kind {
     Kind::Table { fields, short: None }
@@ -166,7 +164,7 @@ declare_settings! {
             kind: Kind::Table { fields: ACCESS, short: Some("mode") },
             with: example("{ forward = \"http://login.internal:4180/\" }"),
             level: 3,
-            field access: Option<Arc<AccessSpec>> = |row, name| Some(Arc::new(AccessSpec::of(row.table(name)?))),
+            field access: Option<Arc<AccessSpec>> = |row, name| nested(row, name).map(Arc::new),
         },
         "cors" {
             doc: "Cross-origin resource sharing. The proxy responds to preflight requests, and replaces the origin's Access-Control \
@@ -174,7 +172,7 @@ declare_settings! {
             kind: Kind::Table { fields: CORS, short: None },
             with: example("{ origins = [\"https://app.example\"] }"),
             level: 3,
-            field cors: Option<Arc<CorsSpec>> = |row, name| Some(Arc::new(CorsSpec::of(row.table(name)?))),
+            field cors: Option<Arc<CorsSpec>> = |row, name| nested(row, name).map(Arc::new),
         },
         "security_headers" {
             doc: "Security headers for responses that do not have them yet.",
@@ -547,6 +545,46 @@ declare_settings! {
             kind: Kind::Bool,
             with: default("false"),
             level: 0,
+        },
+    }
+
+    SECURITY_HEADERS = "security_headers." {
+        "on" {
+            doc: "Whether these headers and X-Content-Type-Options: nosniff are added.",
+            kind: Kind::Bool,
+            with: default("true"),
+            level: 3,
+        },
+        "hsts" {
+            doc: "The max-age of Strict-Transport-Security, which is sent over HTTPS. For that long, browsers refuse plain HTTP for the \
+                  host.",
+            kind: span(Span::millis(0), Span::secs(730 * 86_400)),
+            with: default("365d"),
+            level: 3,
+        },
+        "hsts_subdomains" {
+            doc: "Whether Strict-Transport-Security also covers all subdomains.",
+            kind: Kind::Bool,
+            with: default("false"),
+            level: 3,
+        },
+        "frame_options" {
+            doc: "X-Frame-Options.",
+            kind: Kind::Choice(&["SAMEORIGIN", "DENY", "off"]),
+            with: default("SAMEORIGIN"),
+            level: 3,
+        },
+        "referrer_policy" {
+            doc: "Referrer-Policy.",
+            kind: Kind::Text(Shape::FieldValue),
+            with: default("strict-origin-when-cross-origin"),
+            level: 3,
+        },
+        "content_security_policy" {
+            doc: "Content-Security-Policy.",
+            kind: Kind::Text(Shape::FieldValue),
+            with: example("default-src 'self'"),
+            level: 3,
         },
     }
 

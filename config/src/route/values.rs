@@ -2,27 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::time::Duration;
-
-use crate::origin::{HealthSpec, UpstreamSpec};
-
-/// A rule's own upstreams, `Host` and timeouts. `None` inherits the origin's setting.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[non_exhaustive]
-pub struct BackendSettings {
-    /// `upstreams`.
-    pub upstreams: Option<Vec<UpstreamSpec>>,
-    /// `health`. A rule with `upstreams` does not inherit it.
-    pub health: Option<HealthSpec>,
-    /// `host`.
-    pub host: Option<String>,
-    /// `connect_timeout`.
-    pub connect_timeout: Option<Duration>,
-    /// `first_byte_timeout`.
-    pub first_byte_timeout: Option<Duration>,
-    /// `between_bytes_timeout`.
-    pub between_bytes_timeout: Option<Duration>,
-}
 
 /// Headers by name. `Debug` omits their values, which may be credentials.
 #[derive(Clone, PartialEq, Eq, Default)]
