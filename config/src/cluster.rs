@@ -10,16 +10,16 @@ mod site_source;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::time::Duration;
 
 use isochrone_ident::{ClusterName, Namespace};
-use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
 
-use crate::cluster_keys::CLUSTER;
+use crate::cluster_keys::{CLUSTER, RawCluster};
 use crate::declaration::FromRow;
 use crate::hidden_origins::{fit, hide_origins, plain_text, without_origins};
 use crate::layers::merge;
+use crate::namespace::{
+    BUILT_IN, CacheSettings, NamespaceReplication, NamespaceSpec, REPLICAS_DEFAULT, RESERVED, RawNamespace, built_in, namespace_rules,
+};
 use crate::node::deserialization_failed;
 use crate::origin_rules::origin_problems;
 use crate::problem::{Fault, Origin, Problem, Problems};
@@ -27,191 +27,12 @@ use crate::site::Site;
 use crate::site_list::{ListedSite, SiteList};
 use crate::strict::{CLUSTER_FILE_BYTES_MAX, ParsedSource, SecretFiles, read_file, read_text_within};
 use crate::token::Token;
-use crate::units::{ByteSize, Span};
 use crate::value::{Row, Value};
 use deprecated::SiteCopies;
 use preset_expansion::with_preset;
 use sections::{SectionedFile, inline_files};
 use services::ServiceSettings;
 use site_source::{SiteSource, WrittenOrigins, take_origins};
-
-/// A namespace's consistency mode. It cannot change while the namespace exists.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Mode {
-    /// Any daemon accepts writes, and replicas converge (rules E).
-    Eventual,
-    /// A quorum commits each write, and operations are linearizable (rules Q).
-    Strong,
-}
-
-impl Mode {
-    /// The spelling in the cluster file.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Eventual => "eventual",
-            Self::Strong => "strong",
-        }
-    }
-}
-
-/// Whether an eventual namespace's entries may be evicted when space runs low.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Retention {
-    /// Synced to disk before it is acknowledged, and never evicted.
-    Durable,
-    /// May be evicted.
-    Evictable,
-}
-
-impl Retention {
-    /// The spelling in the cluster file.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Durable => "durable",
-            Self::Evictable => "evictable",
-        }
-    }
-}
-
-/// One namespace.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NamespaceSpec {
-    /// Its name.
-    pub name: Namespace,
-    /// The consistency mode.
-    pub mode: Mode,
-    /// Whether entries may be evicted. Always durable in strong mode.
-    pub keeping: Retention,
-    /// The number of daemons that store each key, from 1 to [`REPLICAS_MAX`].
-    pub replicas: u8,
-    /// The TTL of a write that sets none, at most `ttl_max`. With `None`, `ttl_max` applies.
-    pub ttl_default: Option<Span>,
-    /// The maximum TTL. `None` means no limit.
-    pub ttl_max: Option<Span>,
-    /// The maximum value size, capped by the daemon's `limits.value_bytes`. `None` means that limit, or 1 MiB in a strong namespace.
-    pub value_bytes: Option<ByteSize>,
-    /// The maximum staleness of a read at level local (E10), at least 1 ms. `None` means no limit.
-    pub max_staleness: Option<Span>,
-    /// The maximum size of a set (E12), from 1 to 100,000. `None` means the daemon's `limits.set_members`. Always `None` in strong mode.
-    pub set_members: Option<u64>,
-}
-
-/// The settings that only an evictable namespace has.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct CacheSettings {
-    /// `evict = "expiring"`: keys without a TTL are never evicted.
-    pub evicts_only_expiring: bool,
-    /// `disk = false`: values stay in memory.
-    pub is_memory_only: bool,
-}
-
-/// What a namespace's writes send to other regions.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct NamespaceReplication {
-    /// `replicate = "keys"`: a value goes only to the regions that use its key.
-    pub sends_only_keys: bool,
-    /// `compress = false`: batches with its writes are not compressed.
-    pub is_uncompressed: bool,
-}
-
-/// The maximum number of replicas of a key.
-pub const REPLICAS_MAX: u8 = 7;
-
-/// The default number of replicas.
-const REPLICAS_DEFAULT: u8 = 3;
-
-/// The default maximum value size in a strong namespace. Every read and write of a strong key transfers the value to a majority of its
-/// replicas within the request timeout. Above about 3 MiB that fails between regions, and the value can then be neither replaced nor
-/// deleted.
-const STRONG_VALUE_BYTES: ByteSize = ByteSize::mib(1);
-
-impl NamespaceSpec {
-    fn built_in(name: Namespace, mode: Mode, keeping: Retention) -> Self {
-        Self {
-            name,
-            mode,
-            keeping,
-            replicas: REPLICAS_DEFAULT,
-            ttl_default: None,
-            ttl_max: None,
-            value_bytes: None,
-            max_staleness: None,
-            set_members: None,
-        }
-    }
-
-    /// Returns the effective TTL of a write: the requested one or else the default, capped at `ttl_max`. `None` means no expiry.
-    #[must_use]
-    pub fn ttl(&self, requested: Option<Duration>) -> Option<Duration> {
-        let requested = requested.or(self.ttl_default.map(Span::duration));
-        match (requested, self.ttl_max.map(Span::duration)) {
-            (Some(requested), Some(max)) => Some(requested.min(max)),
-            (requested, max) => requested.or(max),
-        }
-    }
-
-    /// Returns the maximum value size, given the daemon's `limits.value_bytes` as `limit`.
-    #[must_use]
-    pub fn value_bytes_max(&self, limit: ByteSize) -> ByteSize {
-        let unset = if self.mode == Mode::Strong { STRONG_VALUE_BYTES } else { limit };
-        self.value_bytes.unwrap_or(unset).min(limit)
-    }
-
-    /// Returns the maximum size of a set, given the daemon's `limits.set_members` as `limit`.
-    #[must_use]
-    pub fn set_members_max(&self, limit: usize) -> usize {
-        self.set_members.map_or(limit, |own| usize::try_from(own).unwrap_or(usize::MAX))
-    }
-
-    /// Whether data that is up to `age` old may be served at level local (E10).
-    #[must_use]
-    pub fn is_fresh_enough(&self, age: Duration) -> bool {
-        self.max_staleness.is_none_or(|max| age <= max.duration())
-    }
-}
-
-/// A `[[namespace]]` table as deserialized.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawNamespace {
-    name: Namespace,
-    mode: Mode,
-    kind: Option<Retention>,
-    evict: Option<String>,
-    disk: Option<bool>,
-    replicate: Option<String>,
-    compress: Option<bool>,
-    replicas: u8,
-    ttl_default: Option<Span>,
-    ttl_max: Option<Span>,
-    value_bytes: Option<ByteSize>,
-    max_staleness: Option<Span>,
-    set_members: Option<u64>,
-}
-
-impl RawNamespace {
-    fn retention(&self) -> Retention {
-        self.kind.or(built_in(&self.name).map(|(_, keeping)| keeping)).unwrap_or(Retention::Durable)
-    }
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawCluster {
-    cluster: Option<ClusterName>,
-    removed_namespaces: Option<BTreeSet<Namespace>>,
-    namespace: Vec<RawNamespace>,
-    token: Vec<Token>,
-    /// Origins are built by `Site::of` instead, because they have too many forms for one struct.
-    #[serde(rename = "origin")]
-    _origin: IgnoredAny,
-}
 
 /// The configuration that all daemons share: the built-in namespaces plus the contents of the cluster file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -239,16 +60,6 @@ pub struct ClusterSpec {
 const SMALL_FILE_ORIGINS_MAX: usize = 1024;
 
 const REMOVED: &str = "removed_namespaces";
-
-/// The namespaces of a new cluster.
-const BUILT_IN: [(&str, Mode, Retention); 3] = [
-    ("cache", Mode::Eventual, Retention::Evictable),
-    ("data", Mode::Eventual, Retention::Durable),
-    ("strong", Mode::Strong, Retention::Durable),
-];
-
-/// The prefix of internal namespaces. A file cannot declare one, but a token's rights may name one, as they do for locks.
-pub const RESERVED: &str = "isochrone-";
 
 /// A cluster without a file: the built-in namespaces and no tokens.
 impl Default for ClusterSpec {
@@ -396,8 +207,8 @@ impl ClusterSpec {
         Self { sites: SiteList(sites), written_origins: WrittenOrigins::new(sources), ..self }
     }
 
-    /// The number of replicas that the placement must rank: the maximum over all namespaces, from 1 to [`REPLICAS_MAX`]. A namespace with
-    /// fewer replicas uses the first ones.
+    /// The number of replicas that the placement must rank: the maximum over all namespaces, from 1 to [`crate::REPLICAS_MAX`].
+    /// A namespace with fewer replicas uses the first ones.
     #[must_use]
     pub fn replica_width(&self) -> u8 {
         self.namespaces.values().map(|namespace| namespace.replicas).max().unwrap_or(REPLICAS_DEFAULT)
@@ -459,47 +270,6 @@ fn finish(mut source: ParsedSource, path: &Path) -> Result<ClusterSpec, Problems
     Problems::none_of(services.redis_problems(path, &spec))?;
     let sites = origins.iter().map(|row| Site::of(&with_preset(row)).into()).collect();
     Ok(ClusterSpec { services, ..spec }.with_sites(sites, origins.into_iter().map(SiteSource::of_table).collect()))
-}
-
-fn built_in(name: &Namespace) -> Option<(Mode, Retention)> {
-    BUILT_IN.iter().find(|(known, ..)| *known == name.as_str()).map(|(_, mode, keeping)| (*mode, *keeping))
-}
-
-/// Checks the rules between a namespace's fields. Returns the field and the message for each violation.
-fn namespace_rules(written: &RawNamespace) -> Vec<(&'static str, String)> {
-    let mut violations = Vec::new();
-    if written.name.as_str().starts_with(RESERVED) {
-        violations.push(("name", format!("names that begin with {RESERVED} are reserved; choose another name")));
-    }
-    if let Some((mode, keeping)) = built_in(&written.name) {
-        if mode != written.mode {
-            violations.push(("mode", format!("{} is built in, and its mode is always \"{}\"", written.name, mode.as_str())));
-        } else if written.kind.is_some_and(|kind| kind != keeping) {
-            violations.push(("kind", format!("{} is built in, and its kind is always \"{}\"", written.name, keeping.as_str())));
-        }
-    }
-    if written.mode == Mode::Strong && written.kind == Some(Retention::Evictable) {
-        violations.push(("kind", "strong keys are never evicted: remove kind, or use mode \"eventual\"".to_owned()));
-    }
-    for (field, is_set) in
-        [("evict", written.evict.is_some()), ("disk", written.disk.is_some()), ("replicate", written.replicate.is_some())]
-    {
-        if is_set && written.retention() != Retention::Evictable {
-            violations.push((field, "applies only to an evictable namespace: remove it, or set kind = \"evictable\"".to_owned()));
-        }
-    }
-    if written.mode == Mode::Strong && written.compress.is_some() {
-        violations.push(("compress", "strong writes are never compressed: remove this setting, or use mode \"eventual\"".to_owned()));
-    }
-    if written.mode == Mode::Strong && written.set_members.is_some() {
-        violations.push(("set_members", "a strong namespace holds no sets: remove this setting, or use mode \"eventual\"".to_owned()));
-    }
-    if let (Some(default), Some(max)) = (written.ttl_default, written.ttl_max)
-        && default > max
-    {
-        violations.push(("ttl_default", format!("must not be above ttl_max, which is \"{max}\"")));
-    }
-    violations
 }
 
 /// Validates the names in `removed_namespaces`.

@@ -48,6 +48,7 @@ mod hidden_origins;
 mod key_spec;
 mod layers;
 mod memory_budgets;
+mod namespace;
 mod nearest;
 mod node;
 mod origin;
@@ -76,13 +77,14 @@ mod web;
 
 pub use access::{AccessMethod, AccessSpec, BasicSpec, ClientCertificateSpec, CorsSpec, ForwardSpec, JwtIssuerSpec, JwtSpec, JwtToken};
 pub use acme::{AcmeSpec, CaSpec, ChallengeKind, DnsSpec, SiteAcmeSpec};
+pub use cluster::ClusterSpec;
 pub use cluster::changes::{Change, diff};
 pub use cluster::deprecated::Keeping;
-pub use cluster::{CacheSettings, ClusterSpec, Mode, NamespaceReplication, NamespaceSpec, REPLICAS_MAX, RESERVED, Retention};
 pub use cluster_keys::CLUSTER;
 pub use deprecated::{OriginSpec, RouteExtensions, RouteSpec, RuleMatch, RuleSpec, SharedSite, SiteSpec};
 pub use hidden_origins::{hide_origins, reveal_origins, stored_text};
 pub use key_spec::{KeySpec, Kind, Reload};
+pub use namespace::{CacheSettings, Mode, NamespaceReplication, NamespaceSpec, REPLICAS_MAX, RESERVED, Retention};
 pub use node::{KeyChange, Loaded, Provenance, ReloadDiff, reload_diff};
 pub use origin::{
     BalanceSpec, CacheKeySpec, CacheProfile, HealthSpec, Isolation, PurgeSpec, QueryKeySpec, RateLimitSpec, SetCookieSpec, TransferSpec,

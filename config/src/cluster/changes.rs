@@ -8,7 +8,8 @@ use std::sync::Arc;
 use foldhash::fast::FixedState;
 use isochrone_ident::Namespace;
 
-use super::{ClusterSpec, Mode, NamespaceSpec};
+use super::ClusterSpec;
+use crate::namespace::{Mode, NamespaceSpec};
 use crate::site::Site;
 use crate::value::{Field, Row};
 

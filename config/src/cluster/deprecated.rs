@@ -7,7 +7,7 @@ use crate::deprecated::{OriginSpec, SharedSite, SiteSpec};
 
 /// The former name of [`crate::Retention`]. It is a re-export, because a type alias cannot replace an enum in every use.
 #[doc(hidden)]
-pub use super::Retention as Keeping;
+pub use crate::namespace::Retention as Keeping;
 
 /// The results of [`ClusterSpec::sites`] and [`ClusterSpec::origins`], built on first use. They follow from the site list, so equality
 /// ignores them.

@@ -31,7 +31,7 @@ use crate::strict::join;
 use crate::token::Token;
 use crate::unix_upstream::UnixUpstream;
 use crate::value::Row;
-use crate::{access, acme, origin};
+use crate::{access, acme, cluster_keys, origin};
 
 const FILE_LEVEL: u32 = 9;
 
@@ -91,11 +91,7 @@ impl ClusterSpec {
 }
 
 fn service_level(key: &str) -> u32 {
-    match key {
-        "redis_database" => 5,
-        "mesh" => 4,
-        _ => 3,
-    }
+    level_among(cluster_keys::LEVELS, key).unwrap_or(FILE_LEVEL)
 }
 
 /// What one origin needs, as it was written.

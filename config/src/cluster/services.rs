@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use super::{ClusterSpec, Mode};
+use super::ClusterSpec;
 use crate::access::{JwtToken, jwt_rules};
 use crate::acme::{AcmeSpec, acme_rules, ca_rules, dns_rules};
+use crate::cluster_keys::LEVELS;
 use crate::declaration::{FromRow, nested_list};
+use crate::namespace::Mode;
 use crate::problem::Problem;
 use crate::redis_keys::RedisDatabaseSpec;
 use crate::strict::ParsedSource;
@@ -15,19 +17,17 @@ use crate::table_rules::{TablePath, problem};
 use crate::token::grants_of;
 use crate::value::{Field, Row};
 
-/// Their keys at the top of the file.
-const SERVICE_KEYS: [&str; 5] = ["acme", "audit", "jwt_token", "mesh", "redis_database"];
 const AUDIT_RETENTION: Duration = Duration::from_secs(90 * 86_400);
 
-/// Those of [`SERVICE_KEYS`] that the file has.
+/// The top-level settings that are declared with a level, if the file has them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct ServiceSettings(pub(super) Row);
 
 impl ServiceSettings {
     /// Removes them from a parsed source.
     pub(super) fn take(source: &mut ParsedSource) -> Self {
-        let take = |key: &str| Some((key.to_owned(), Field { value: source.values.remove(key)?.value, line: None }));
-        Self(Row { line: None, fields: SERVICE_KEYS.into_iter().filter_map(take).collect() })
+        let mut take = |key: &str| Some((key.to_owned(), Field { value: source.values.remove(key)?.value, line: None }));
+        Self(Row { line: None, fields: LEVELS.iter().filter_map(|(key, _)| take(key)).collect() })
     }
 
     pub(super) fn problems(&self, file: &Path) -> Vec<Problem> {
