@@ -25,6 +25,7 @@ use super::ClusterSpec;
 use crate::hidden_origins::is_packed;
 use crate::key_spec::{KeySpec, Kind};
 use crate::placeholder::{Placeholder, placeholders};
+use crate::presets::PRESETS;
 use crate::route::{self, BACKEND};
 use crate::site::{self, ORIGIN};
 use crate::strict::join;
@@ -35,24 +36,8 @@ use crate::{access, acme, cluster_keys, origin};
 
 const FILE_LEVEL: u32 = 9;
 
-/// Names separated by spaces, by the level that introduced them.
-type NamesByLevel = [&'static str; FILE_LEVEL as usize + 1];
-
 /// The levels of the settings of origins and rules, from each module that declares some.
 const ORIGIN_LEVELS: [&[(&str, u32)]; 5] = [site::LEVELS, origin::LEVELS, route::LEVELS, access::LEVELS, acme::LEVELS];
-
-const PRESETS: NamesByLevel = [
-    "wordpress drupal magento shopware typo3 symfony api-platform",
-    "",
-    "nextjs django rails laravel",
-    "",
-    "",
-    "",
-    "",
-    "mediawiki",
-    "",
-    "",
-];
 
 /// The most origins, and rules of one origin, at level 0.
 const LEVEL_0_TABLES_MAX: usize = 1024;
@@ -124,11 +109,12 @@ fn value_requirement(origin: &Row) -> Option<FileRequirement> {
     let mut bypasses = std::iter::once(origin).chain(origin.tables("rule")).filter_map(|route| route.table("bypass"));
     let has_unkeyed = bypasses.any(|bypass| bypass.texts("cookies").iter().any(|name| name == "@unkeyed"));
     let has_many_rules = origin.tables("rule").count() > LEVEL_0_TABLES_MAX;
+    let preset = PRESETS.iter().find(|preset| origin.text("preset") == Some(preset.name));
     let in_rule = BACKEND.iter().find(|key| origin.tables("rule").any(|rule| rule.fields.contains_key(key.path)));
     highest([
         in_rule.and_then(|key| needs(7, || format!("`{}` in a rule", key.path))),
         highest(std::iter::once(origin).chain(origin.tables("rule")).map(placeholder_requirement)),
-        origin.text("preset").and_then(|name| needs(listed_level(&PRESETS, name).unwrap_or(FILE_LEVEL), || format!("the preset `{name}`"))),
+        preset.and_then(|preset| needs(preset.level, || format!("the preset `{}`", preset.name))),
         needs(if has_socket { 2 } else { 0 }, || "an upstream on a Unix socket".to_owned()),
         needs(if has_final_dot { 2 } else { 0 }, || "an upstream whose name ends with a dot".to_owned()),
         needs(if has_unkeyed { 2 } else { 0 }, || "`@unkeyed` in `bypass.cookies`".to_owned()),
@@ -148,10 +134,6 @@ fn placeholder_requirement(route: &Row) -> Option<FileRequirement> {
     let has_any = |headers: &Row| headers.texts_by_name("set").values().any(|value| placeholders(value).next().is_some());
     let table = ["request", "response"].into_iter().find(|table| route.table(table).is_some_and(has_any))?;
     needs(7, || format!("the placeholders in `{table}.set`"))
-}
-
-fn listed_level(names: &NamesByLevel, name: &str) -> Option<u32> {
-    (0..).zip(names).find_map(|(level, names)| names.split(' ').any(|listed| listed == name).then_some(level))
 }
 
 fn level_among(levels: &[(&str, u32)], path: &str) -> Option<u32> {
@@ -174,7 +156,6 @@ fn highest(all: impl IntoIterator<Item = Option<FileRequirement>>) -> Option<Fil
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::presets::PRESET_NAMES;
 
     fn assert_listed(keys: &'static [KeySpec], prefix: &str) {
         for key in keys {
@@ -190,8 +171,8 @@ mod tests {
     #[test]
     fn every_setting_and_preset_has_a_level() {
         assert_listed(ORIGIN, "");
-        for name in PRESET_NAMES {
-            assert!(listed_level(&PRESETS, name).is_some(), "list `{name}` in PRESETS, under a level that is not released yet");
+        for preset in PRESETS {
+            assert!(preset.level <= FILE_LEVEL, "raise FILE_LEVEL for the preset `{}`", preset.name);
         }
     }
 }

@@ -17,7 +17,7 @@ pub(crate) fn with_preset(origin: &Row) -> Row {
     static PARSED: [OnceLock<ClusterSpec>; PRESETS.len()] = [const { OnceLock::new() }; PRESETS.len()];
     let mut origin = origin.clone();
     if let Some(place) = PRESET_NAMES.iter().position(|name| origin.text("preset") == Some(name)) {
-        let parse = || ClusterSpec::parse(&[SHARED, PRESETS[place]].concat(), "a preset").expect("a test reads every preset");
+        let parse = || ClusterSpec::parse(&[SHARED, PRESETS[place].text].concat(), "a preset").expect("a test reads every preset");
         merge_preset(&mut origin, &PARSED[place].get_or_init(parse).written_origins[0]);
     }
     origin
