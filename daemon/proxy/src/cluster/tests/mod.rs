@@ -4,6 +4,7 @@
 
 mod access;
 mod detours;
+mod heartbeats;
 mod network;
 mod plugins;
 mod proof;

@@ -269,11 +269,11 @@ fn every_planted_bug_is_caught() {
     use PlantedBug::*;
     let pinned = [
         (FillDatedAtItsEnd, 0),
-        (JoinsOvertakenFill, 0),
-        (RevalidationDatedAtItsEnd, 0),
+        (JoinsOvertakenFill, 1),
+        (RevalidationDatedAtItsEnd, 2),
         (NewerTagsIgnored, 0),
         (HomeLagsBehind, 26),
-        (LeaseNeverEnds, 2),
+        (LeaseNeverEnds, 1),
         (LeasesNotAwaited, 0),
         (GapIgnored, 2),
         (DiskTierNotSynced, 0),

@@ -62,6 +62,8 @@ fn u9_a_purge_whose_push_was_lost_is_fetched_by_the_relays() {
             let before = world.get(19, "/a").await;
             world.partition(20);
             assert!(!world.purge_tag(20, "/a").await.is_settled);
+            // Only the latest push is repeated.
+            world.purge_tag(20, "/b").await;
             world.heal().await;
             sleep(OPTIONS.lease).await;
             world.get(19, "/a").await.text() != before.text()
