@@ -16,7 +16,9 @@ use crate::Failure;
 use crate::admin::{self, Scrape};
 use crate::cluster::{REQUEST_TIMEOUT, Region};
 use crate::http_client::{self, HttpConnection};
+use crate::measurements::{Measurements, Unit, check_none_failed};
 use crate::process::{Process, cpu_time};
+use crate::servers::sample::median;
 use crate::setup::Setup;
 use crate::single;
 use crate::table::{Table, time};
@@ -63,6 +65,7 @@ fn start(setup: &Setup, dir: &Path, n: u32, region: String, seed: Option<SocketA
     Ok((daemon, process, peer))
 }
 
+/// Returns how long it took. Unlike the tests' `until`, it does not panic at its timeout, which would abort a whole report.
 fn until(what: &str, mut holds: impl FnMut() -> Result<bool, Failure>) -> Result<Duration, Failure> {
     let began = Instant::now();
     while !holds()? {
@@ -96,20 +99,34 @@ fn totals(daemons: &[Region]) -> Result<Vec<(u64, Duration)>, Failure> {
     daemons.iter().map(of).collect()
 }
 
-fn summary(mut values: Vec<u64>) -> String {
-    values.sort_unstable();
-    format!("{}, {}, {}", values[values.len() / 2], values.iter().sum::<u64>() / values.len() as u64, values[values.len() - 1])
+/// The median, mean and maximum over the daemons.
+fn summary(values: &[f64]) -> [f64; 3] {
+    let mean = values.iter().sum::<f64>() / values.len() as f64;
+    [median(values.iter().copied()).unwrap_or_default(), mean, values.iter().copied().fold(0.0, f64::max)]
 }
 
-fn measure_idle(daemons: &[Region], seconds: u64, table: &mut Table) -> Result<(), Failure> {
+/// A label, a unit, and the [`summary`] of the values.
+type Cost = (&'static str, Unit, [f64; 3]);
+
+/// Watches the daemons for `seconds`.
+fn measure_idle(daemons: &[Region], seconds: u64) -> Result<[Cost; 3], Failure> {
     let before = totals(daemons)?;
+    let mut bytes = Vec::new();
+    let mut cpu_ms = Vec::new();
     sleep(Duration::from_secs(seconds));
-    let used: Vec<_> = totals(daemons)?.iter().zip(before).map(|(after, before)| (after.0 - before.0, after.1 - before.1)).collect();
-    let connections = daemons.iter().map(|daemon| Ok(Scrape::of(daemon.admin)?.sum("isochrone_gossip_connections", "")));
-    table.note("bytes per second of a daemon: median, mean, most", summary(used.iter().map(|(bytes, _)| bytes / seconds).collect()));
-    table.note("its connections", summary(connections.collect::<Result<_, Failure>>()?));
-    table.note("its CPU time in milliseconds per second", summary(used.iter().map(|(_, cpu)| cpu.as_millis() as u64 / seconds).collect()));
-    Ok(())
+    for (after, before) in totals(daemons)?.into_iter().zip(before) {
+        bytes.push((after.0 - before.0) as f64 / seconds as f64);
+        cpu_ms.push((after.1 - before.1).as_secs_f64() * 1e3 / seconds as f64);
+    }
+    let mut connections = Vec::new();
+    for daemon in daemons {
+        connections.push(Scrape::of(daemon.admin)?.sum("isochrone_gossip_connections", "") as f64);
+    }
+    Ok([
+        ("sent each second", Unit::Bytes, summary(&bytes)),
+        ("used each second", Unit::CpuMillis, summary(&cpu_ms)),
+        ("open", Unit::Connections, summary(&connections)),
+    ])
 }
 
 fn measure_purge(daemons: &[Region], table: &mut Table) -> Result<(), Failure> {
@@ -122,16 +139,12 @@ fn measure_purge(daemons: &[Region], table: &mut Table) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Runs the benchmark and prints its results.
-///
-/// # Errors
-/// When the cluster does not start or settle.
-pub fn run(setup: &Setup, args: IdleArgs) -> Result<(), Failure> {
-    let (scratch, mesh) = (setup.scratch()?, if args.full_mesh { "full" } else { "sparse" });
-    single::create_authority(setup, &scratch.path().join("ca"))?;
+/// Starts the daemons, and waits until all have their slots.
+fn start_cluster(setup: &Setup, dir: &Path, args: IdleArgs) -> Result<(Vec<Region>, Vec<Process>), Failure> {
+    single::create_authority(setup, &dir.join("ca"))?;
     let (mut daemons, mut processes, mut seed) = (Vec::new(), Vec::new(), None);
     for n in 0..args.daemons {
-        let (daemon, process, peer) = start(setup, scratch.path(), n, format!("region-{}", n % args.regions), seed)?;
+        let (daemon, process, peer) = start(setup, dir, n, format!("region-{}", n % args.regions), seed)?;
         if seed.is_none() && !args.full_mesh {
             admin::apply(&daemon, "mesh = \"sparse\"\n")?;
         }
@@ -143,10 +156,42 @@ pub fn run(setup: &Setup, args: IdleArgs) -> Result<(), Failure> {
         let placement = admin::get_json(daemons[0].admin, "/v1/admin/placement")?;
         Ok(placement["slots_moving"] == 0 && placement["slots_by_node"].as_object().is_some_and(|nodes| nodes.len() == daemons.len()))
     })?;
+    Ok((daemons, processes))
+}
+
+/// Records the idle costs for the report, in consecutive periods.
+pub(crate) fn record(setup: &Setup, args: IdleArgs, rounds: u32, measurements: &mut Measurements) -> Result<(), Failure> {
+    let scratch = setup.scratch()?;
+    let (daemons, mut processes) = start_cluster(setup, scratch.path(), args)?;
+    let (failed, _) = exercise(&daemons, "first")?;
+    check_none_failed("writes and reads", failed)?;
+    sleep(Duration::from_secs(args.pause));
+    for _ in 0..rounds {
+        for (label, unit, [median, _, most]) in measure_idle(&daemons, args.seconds)? {
+            measurements.add_own(&format!("median daemon: {label}"), unit, median);
+            measurements.add_own(&format!("busiest daemon: {label}"), unit, most);
+        }
+    }
+    // Their data is discarded, so there is no need to wait for one graceful stop after another.
+    for process in &mut processes {
+        process.kill();
+    }
+    Ok(())
+}
+
+/// Runs the benchmark and prints its results.
+///
+/// # Errors
+/// When the cluster does not start or settle.
+pub fn run(setup: &Setup, args: IdleArgs) -> Result<(), Failure> {
+    let (scratch, mesh) = (setup.scratch()?, if args.full_mesh { "full" } else { "sparse" });
+    let (daemons, mut processes) = start_cluster(setup, scratch.path(), args)?;
     let mut table = Table::of_targets(format!("{} idle daemons in {} regions, {mesh} mesh", args.daemons, args.regions));
     let (failed_first, _) = exercise(&daemons, "first")?;
     sleep(Duration::from_secs(args.pause));
-    measure_idle(&daemons, args.seconds, &mut table)?;
+    for (label, unit, [median, mean, most]) in measure_idle(&daemons, args.seconds)? {
+        table.note(format!("{unit} {label}: median, mean, most"), format!("{median:.0}, {mean:.0}, {most:.0}"));
+    }
     measure_purge(&daemons, &mut table)?;
     let (failed, slowest) = exercise(&daemons, "second")?;
     table.expect_zero("failed writes and reads", failed_first + failed);

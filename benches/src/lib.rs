@@ -18,8 +18,10 @@
 //! [`transfers`], [`replicate`], [`moving`], [`forget`], [`watch`], [`overload`], [`mix`], [`servers`], [`proxy`], [`apply`], [`idle`],
 //! [`steady`]. All have options for counts and durations, so short runs are possible (`--help`).
 //!
-//! The exit code is 0 whatever the results are, because benchmarks report and only tests fail. Processes are stopped and files are removed
-//! even after an error, a panic, Ctrl-C or SIGTERM. After SIGKILL the processes are stopped, but the directories remain.
+//! [`report`] runs a selection of them, and writes the manual's figures. It is the only one whose exit code shows a failure.
+//!
+//! Processes are stopped and files are removed even after an error, a panic, Ctrl-C or SIGTERM. After SIGKILL the processes are stopped,
+//! but the directories remain.
 //!
 //! The load generator and the daemons share the machine, so the results apply to both together. The generator is cheap: requests are
 //! prebuilt, and each takes one write and usually one read, with no task and no allocation. It also reports its own scheduling delay.
@@ -52,6 +54,7 @@ pub mod kill;
 pub mod latency;
 pub mod listing;
 pub mod locks;
+mod measurements;
 pub mod memcached;
 pub mod memory;
 pub mod million;
@@ -67,6 +70,7 @@ pub mod ready;
 pub mod redis;
 mod redis_load;
 pub mod replicate;
+pub mod report;
 pub mod resp;
 pub mod servers;
 pub mod sessions;

@@ -35,15 +35,21 @@ use std::time::Duration;
 use clap::ValueEnum;
 
 pub use self::cases::ProxyCase;
-use self::proxies::Proxies;
+use self::proxies::{AMPLE_CACHE_MIB, Proxies};
 use crate::Failure;
 use crate::debian::{ensure, version};
+use crate::measurements::{Measurements, Unit, check_none_failed};
 use crate::servers::contender::Contender;
 use crate::servers::sample::{Figure, Sample, median, ratio};
 use crate::servers::server::Server;
 use crate::servers::targets::{Bound, figure_name};
 use crate::setup::Setup;
 use crate::table::{Table, time};
+
+/// The size of the caches in the case `full-miss`.
+const FULL_CACHE_MIB: u64 = 32;
+/// The responses of 1 KiB that turn such a cache over at least three times.
+const FILL_REQUESTS: u64 = 3 * FULL_CACHE_MIB * 1024;
 
 /// The benchmark's options.
 #[derive(Debug, Clone, clap::Args)]
@@ -97,13 +103,16 @@ pub fn run(setup: &Setup, args: &ProxyArgs) -> Result<(), Failure> {
     let cases = ProxyCase::value_variants().iter().copied().filter(|case| args.only.is_empty() || args.only.contains(case));
     let (rates, whole): (Vec<_>, Vec<_>) = cases.partition(|case| case.is_rate());
     if !rates.is_empty() {
-        let proxies = Proxies::start(setup, scratch.path())?;
         let mut results = Vec::new();
         for case in rates {
-            results.extend(measured(case, &proxies, scratch.path(), args)?);
+            let own = setup.scratch()?;
+            let proxies = Proxies::start(setup, own.path(), cache_mib(case))?;
+            for why in &proxies.absent {
+                println!("Left out: {why}\n");
+            }
+            results.extend(measured(case, &proxies, own.path(), args)?);
         }
         println!("{}\n{}", results_table(&results, args), targets_table(&results));
-        proxies.absent.iter().for_each(|why| println!("Left out: {why}\n"));
     }
     for case in whole {
         let tables = match case {
@@ -121,12 +130,53 @@ pub fn run(setup: &Setup, args: &ProxyArgs) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Records the cases of `--only` for the report.
+pub(crate) fn record(setup: &Setup, args: &ProxyArgs, measurements: &mut Measurements) -> Result<(), Failure> {
+    for &case in &args.only {
+        let scratch = setup.scratch()?;
+        match case {
+            ProxyCase::Sites => sites::record(setup, args, measurements)?,
+            ProxyCase::Mixed => mixed::record(setup, scratch.path(), args.rounds, measurements)?,
+            _ if case.is_rate() => record_rate(setup, scratch.path(), case, args, measurements)?,
+            _ => return Err(format!("the report has no figures for {case:?}").into()),
+        }
+    }
+    Ok(())
+}
+
+fn record_rate(setup: &Setup, dir: &Path, case: ProxyCase, args: &ProxyArgs, measurements: &mut Measurements) -> Result<(), Failure> {
+    let proxies = Proxies::start(setup, dir, cache_mib(case))?;
+    if !proxies.absent.is_empty() {
+        return Err(proxies.absent.join("\n").into());
+    }
+    for Measured { server, samples, .. } in measured(case, &proxies, dir, args)? {
+        check_none_failed(&format!("requests to {server} ({})", case.name()), samples.iter().map(|sample| sample.result.failed).sum())?;
+        for (figure, unit) in [(Figure::Cpu, Unit::CpuMicros), (Figure::Rate, Unit::PerSecond)] {
+            measurements.add(case.name(), unit, &product_name(server), samples.iter().map(|sample| sample.figure(figure)));
+        }
+    }
+    Ok(())
+}
+
+/// The report has nginx only as a cache, so its name needs no qualifier.
+fn product_name(server: Server) -> String {
+    if server == Server::NginxCache { Server::Nginx.to_string() } else { server.to_string() }
+}
+
+fn cache_mib(case: ProxyCase) -> u64 {
+    if case == ProxyCase::FullMiss { FULL_CACHE_MIB } else { AMPLE_CACHE_MIB }
+}
+
 /// Runs a warm-up and then all rounds of a case. Each round starts with a different proxy.
 fn measured(case: ProxyCase, proxies: &Proxies, dir: &Path, args: &ProxyArgs) -> Result<Vec<Measured>, Failure> {
     let contenders = case.contenders(proxies, args)?;
     let mut results: Vec<Vec<Sample>> = vec![Vec::new(); contenders.len()];
+    let warm_up_requests = if case == ProxyCase::FullMiss { FILL_REQUESTS } else { 1 };
     for contender in &contenders {
-        contender.measure(dir, Duration::from_secs(1))?;
+        let mut requests = 0;
+        while requests < warm_up_requests {
+            requests += contender.measure(dir, Duration::from_secs(1))?.result.succeeded;
+        }
     }
     for turn in 0..args.rounds as usize * contenders.len() {
         let place = (turn / contenders.len() + turn % contenders.len()) % contenders.len();

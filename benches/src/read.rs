@@ -13,6 +13,7 @@ use crate::Failure;
 use crate::cluster::{Cluster, REQUEST_TIMEOUT};
 use crate::http_client::{self, HttpConnection};
 use crate::latency::Latencies;
+use crate::measurements::{Measurements, Unit, check_none_failed};
 use crate::pace::{Schedule, wait_until};
 use crate::setup::Setup;
 use crate::table::{Table, rate, time};
@@ -84,6 +85,28 @@ pub fn run(setup: &Setup, args: &ReadArgs) -> Result<(), Failure> {
         table.row([connections.to_string(), count.to_string(), rate(count, took), results.times.summary(), results.failed.to_string()]);
     }
     println!("{table}");
+    Ok(())
+}
+
+/// Records latency and throughput for the report.
+pub(crate) fn record(setup: &Setup, args: &ReadArgs, rounds: u32, measurements: &mut Measurements) -> Result<(), Failure> {
+    let cluster = Cluster::start_stable(setup)?;
+    let address = cluster.region(0).http;
+    let requests = preload(address, args.keys)?;
+    paced(address, &requests, args, WARM_UP)?;
+    for _ in 0..rounds {
+        let results = paced(address, &requests, args, Duration::from_secs(args.seconds))?;
+        check_none_failed("reads", results.failed)?;
+        measurements.add_percentiles(&format!("read at {}/s", args.rate), Unit::Micros, |quantile| {
+            results.times.quantile(quantile).as_secs_f64() * 1e6
+        });
+        for &connections in &args.unpaced {
+            let results = unpaced(address, &requests, connections, Duration::from_secs(args.unpaced_seconds))?;
+            check_none_failed("reads", results.failed)?;
+            let rate = results.times.count() as f64 / args.unpaced_seconds as f64;
+            measurements.add_own(&format!("reads over {connections} connections"), Unit::PerSecond, rate);
+        }
+    }
     Ok(())
 }
 

@@ -6,9 +6,11 @@
 //! Memory per key is the growth of the resident memory (VmRSS) of a new server. The daemon's budget is large enough for all keys.
 
 use crate::flood::Request;
+use crate::measurements::{Measurements, Unit};
 use crate::memory::{NUMBER, load};
-use crate::redis_load::{Load, RANDOM, Server, compare};
+use crate::redis_load::{Load, RANDOM, Rounds, Server, compare};
 use crate::resp::{Connection, Sync, command};
+use crate::servers::sample::{alternate, medians};
 use crate::setup::Setup;
 use crate::table::{Table, verdict};
 use crate::{Failure, debian};
@@ -47,7 +49,7 @@ pub enum Part {
     Collections,
     /// Bytes per key.
     Memory,
-    /// Concurrent writes to one key of the `data` namespace, beside Redis with `appendfsync always`.
+    /// Concurrent writes to the `data` namespace, beside Redis with `appendfsync always`.
     Durable,
 }
 
@@ -66,6 +68,28 @@ pub fn run(setup: &Setup, args: &RedisArgs) -> Result<(), Failure> {
             Part::Durable => durable(setup, args)?,
         };
         println!("{table}");
+    }
+    Ok(())
+}
+
+/// Records the parts of `--only` for the report.
+pub(crate) fn record(setup: &Setup, args: &RedisArgs, measurements: &mut Measurements) -> Result<(), Failure> {
+    for part in &args.only {
+        match part {
+            Part::Memory => {
+                // Each sample loads a new server, so the report has no time for all kinds.
+                let [string, _, counter, _] = kinds_of_keys();
+                for (name, line) in [string, counter] {
+                    measurements.add_pair(name, Unit::Bytes, "Redis", bytes_per_key(setup, &line, args.keys, args.rounds)?);
+                }
+            }
+            Part::Durable => {
+                for (name, rounds) in durable_rounds(setup, args)? {
+                    measurements.add_pair(name, Unit::PerSecond, "Redis", rounds.rates());
+                }
+            }
+            _ => return Err(format!("the report has no figures for {part:?}").into()),
+        }
     }
     Ok(())
 }
@@ -123,38 +147,59 @@ fn collections(setup: &Setup, args: &RedisArgs) -> Result<Table, Failure> {
 
 fn memory(setup: &Setup, keys: u64) -> Result<Table, Failure> {
     let mut table = Table::new(format!("Bytes per key, {keys} keys of 14 bytes"), &["value", "Isochrone", "Redis", "ratio", "at most 1"]);
-    let (key, value) = (format!("key:{NUMBER}"), "v".repeat(VALUE_BYTES));
-    let kinds = [
-        ("string of 100 bytes", format!("SET {key} {value}")),
-        ("the same with a TTL", format!("SET {key} {value} EX 3600")),
-        ("counter", format!("INCR {key}")),
-        ("hash of 3 short fields", format!("HSET {key} user {NUMBER} created 1700000000000 language en")),
-    ];
-    for (name, line) in kinds {
-        let (scratch, request) = (setup.scratch()?, Request::resp(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>()));
-        let bytes_per_key = |server: Server| -> Result<f64, Failure> {
-            let (empty, loaded) = load(server.address, &server.process, &request, keys)?;
-            match Connection::open(server.address)?.round_trip(&command(&[b"DBSIZE"]))? {
-                count if count == format!(":{keys}") => Ok(loaded.saturating_sub(empty) as f64 / keys as f64),
-                count => Err(format!("DBSIZE is {count} after {keys} writes").into()),
-            }
-        };
-        let (ours, theirs) = (
-            bytes_per_key(Server::isochrone(setup, scratch.path(), AMPLE_MEMORY)?)?,
-            bytes_per_key(Server::redis(scratch.path(), Sync::Never, &[])?)?,
-        );
+    for (name, line) in kinds_of_keys() {
+        let [ours, theirs] = medians(bytes_per_key(setup, &line, keys, 1)?);
         let ratio = format!("{:.2}", ours / theirs);
         table.row([name.to_owned(), format!("{ours:.0}"), format!("{theirs:.0}"), ratio, verdict(ours <= theirs).to_owned()]);
     }
     Ok(table)
 }
 
+/// The name of each kind, and the command that creates one.
+fn kinds_of_keys() -> [(&'static str, String); 4] {
+    let key = format!("key:{NUMBER}");
+    let value = "v".repeat(VALUE_BYTES);
+    [
+        ("string of 100 bytes", format!("SET {key} {value}")),
+        ("the same with a TTL", format!("SET {key} {value} EX 3600")),
+        ("counter", format!("INCR {key}")),
+        ("hash of 3 short fields", format!("HSET {key} user {NUMBER} created 1700000000000 language en")),
+    ]
+}
+
+fn bytes_per_key(setup: &Setup, line: &str, keys: u64, rounds: u32) -> Result<[Vec<f64>; 2], Failure> {
+    let request = Request::resp(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+    alternate(rounds, |side, _| {
+        let scratch = setup.scratch()?;
+        let server = match side {
+            0 => Server::isochrone(setup, scratch.path(), AMPLE_MEMORY)?,
+            _ => Server::redis(scratch.path(), Sync::Never, &[])?,
+        };
+        let (empty, loaded) = load(server.address, &server.process, &request, keys)?;
+        match Connection::open(server.address)?.round_trip(&command(&[b"DBSIZE"]))? {
+            count if count == format!(":{keys}") => Ok(loaded.saturating_sub(empty) as f64 / keys as f64),
+            count => Err(format!("DBSIZE is {count} after {keys} writes").into()),
+        }
+    })
+}
+
 fn durable(setup: &Setup, args: &RedisArgs) -> Result<Table, Failure> {
+    let mut table = Table::new("Durable writes per second", &["command", "Isochrone", "Redis", "ratio"]);
+    for (name, rounds) in durable_rounds(setup, args)? {
+        let [ours, theirs] = medians(rounds.rates());
+        table.row([name.to_owned(), format!("{ours:.0}"), format!("{theirs:.0}"), format!("{:.2}", ours / theirs)]);
+    }
+    Ok(table)
+}
+
+fn durable_rounds(setup: &Setup, args: &RedisArgs) -> Result<[(&'static str, Rounds); 2], Failure> {
     let scratch = setup.scratch()?;
     let servers = [Server::isochrone(setup, scratch.path(), AMPLE_MEMORY)?, Server::redis(scratch.path(), Sync::Always, &[])?];
-    let mut table = Table::new("Durable writes to one key per second".to_owned(), &["command", "Isochrone", "Redis", "ratio"]);
-    let load = |server| Load { server, command: "--dbnum 1 INCR counter".to_owned(), range: 1, pipeline: 1, requests: args.requests / 5 };
-    let [ours, theirs] = compare(&servers.each_ref().map(load), args.rounds, scratch.path())?.map(|sample| sample.per_second);
-    table.row(["INCR".to_owned(), format!("{ours:.0}"), format!("{theirs:.0}"), format!("{:.2}", ours / theirs)]);
-    Ok(table)
+    let run = |line: &str| {
+        let load =
+            |server| Load { server, command: format!("--dbnum 1 {line}"), range: STRING_KEYS, pipeline: 1, requests: args.requests / 5 };
+        Rounds::run(&servers.each_ref().map(load), args.rounds, scratch.path())
+    };
+    let set = format!("SET key:{RANDOM} {}", "v".repeat(VALUE_BYTES));
+    Ok([("INCR of one key", run("INCR counter")?), ("SET of random keys", run(&set)?)])
 }

@@ -10,7 +10,7 @@ use isochrone_test_origin::free_address;
 use crate::Failure;
 use crate::process::{self, Process, cpu_time};
 use crate::resp::{Connection, Redis, Sync, command};
-use crate::servers::sample::median;
+use crate::servers::sample::{alternate, medians};
 use crate::setup::Setup;
 use crate::single::DaemonSpec;
 
@@ -96,13 +96,33 @@ fn rate_in(csv: &str) -> Option<f64> {
     csv.lines().next_back()?.split("\",\"").nth(1)?.parse().ok()
 }
 
-/// Runs two loads in turn, and returns their medians. The first round creates the keys, and does not count.
+/// The samples of two loads.
+pub(crate) struct Rounds([Vec<Sample>; 2]);
+
+impl Rounds {
+    /// Runs the loads in turn. An additional first round creates the keys, and does not count.
+    pub(crate) fn run(loads: &[Load<'_>; 2], rounds: u32, dir: &Path) -> Result<Self, Failure> {
+        for load in loads {
+            load.run(dir)?;
+        }
+        alternate(rounds, |side, _| loads[side].run(dir)).map(Self)
+    }
+
+    pub(crate) fn rates(&self) -> [Vec<f64>; 2] {
+        self.0.each_ref().map(|samples| samples.iter().map(|sample| sample.per_second).collect())
+    }
+
+    pub(crate) fn cpu_micros(&self) -> [Vec<f64>; 2] {
+        self.0.each_ref().map(|samples| samples.iter().map(|sample| sample.cpu_micros).collect())
+    }
+}
+
+/// The medians of [`Rounds::run`].
 pub(crate) fn compare(loads: &[Load<'_>; 2], rounds: u32, dir: &Path) -> Result<[Sample; 2], Failure> {
-    let samples = (0..=rounds).map(|_| Ok([loads[0].run(dir)?, loads[1].run(dir)?])).collect::<Result<Vec<_>, Failure>>()?;
-    Ok([0, 1].map(|side| {
-        let median_of = |figure: fn(Sample) -> f64| median(samples[1..].iter().map(|pair| figure(pair[side]))).unwrap_or_default();
-        Sample { per_second: median_of(|sample| sample.per_second), cpu_micros: median_of(|sample| sample.cpu_micros) }
-    }))
+    let rounds = Rounds::run(loads, rounds, dir)?;
+    let rates = medians(rounds.rates());
+    let cpu_micros = medians(rounds.cpu_micros());
+    Ok([0, 1].map(|side| Sample { per_second: rates[side], cpu_micros: cpu_micros[side] }))
 }
 
 #[cfg(test)]

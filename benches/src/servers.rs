@@ -31,9 +31,7 @@ mod footprint;
 pub(crate) mod h2load;
 mod nginx;
 pub(crate) mod paced;
-mod plot;
 pub(crate) mod process_tree;
-mod report;
 pub(crate) mod sample;
 pub(crate) mod server;
 pub(crate) mod start;
@@ -41,7 +39,7 @@ pub(crate) mod targets;
 mod varnish;
 pub(crate) mod wrk;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use clap::ValueEnum;
@@ -81,9 +79,6 @@ pub struct ServersArgs {
     /// Only these cases.
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<Case>,
-    /// Write a report with tables, settings and plots to this directory.
-    #[arg(long, value_name = "DIR")]
-    pub report: Option<PathBuf>,
 }
 
 impl ServersArgs {
@@ -116,10 +111,9 @@ impl Measured {
 /// Runs the benchmark and prints its results.
 ///
 /// # Errors
-/// Fails if Isochrone or a load generator is not available, or the report cannot be written.
+/// Fails if Isochrone or a load generator is not available.
 pub fn run(setup: &Setup, args: &ServersArgs) -> Result<(), Failure> {
     let generators = [ensure("wrk", || version("wrk", "-v"))?, ensure("nghttp2-client", || version("h2load", "--version"))?];
-    let machine = setup.machine();
     let scratch = setup.scratch()?;
     let mut fleet = Fleet::start(setup, scratch.path())?;
     let footprint = footprint::measure(&mut fleet, args.keys);
@@ -132,9 +126,8 @@ pub fn run(setup: &Setup, args: &ServersArgs) -> Result<(), Failure> {
     let text = tables.map(|table| table.to_string()).join("\n");
     let [wrk, h2load] = generators;
     let absent: String = fleet.absent.iter().map(|why| format!("\nLeft out: {}\n", why.trim())).collect();
-    let text = format!("{text}\nLoad by wrk {wrk}, h2load {h2load} and our own client.\n{absent}");
-    println!("{text}");
-    args.report.as_ref().map_or(Ok(()), |folder| report::write(folder, &machine, &text, &fleet.settings, &results))
+    println!("{text}\nLoad by wrk {wrk}, h2load {h2load} and our own client.\n{absent}");
+    Ok(())
 }
 
 /// Runs all rounds of a case. Each round starts with a different server. A server that fails is left out of the case.

@@ -17,6 +17,7 @@ use crate::Failure;
 use crate::cluster::Cluster;
 use crate::etcd::{self, Etcd};
 use crate::flood::{self, FloodResult, Request, Work};
+use crate::measurements::{Measurements, Unit};
 use crate::process::cpu_time;
 use crate::setup::Setup;
 use crate::table::{Table, rate, time};
@@ -79,6 +80,8 @@ impl Phase {
 struct Sample {
     flood_result: FloodResult,
     cpu: Duration,
+    /// Successful operations per second, in each round.
+    rates: Vec<f64>,
 }
 
 impl Sample {
@@ -87,6 +90,7 @@ impl Sample {
         self.flood_result.failed += other.failed;
         self.flood_result.last_failure = self.flood_result.last_failure.take().or_else(|| other.last_failure.clone());
         self.flood_result.took += other.took;
+        self.rates.push((other.times.count() - other.failed) as f64 / other.took.as_secs_f64());
         self.cpu += cpu;
     }
 
@@ -116,6 +120,33 @@ struct Contender {
 /// # Errors
 /// When a cluster cannot be started, or a connection breaks.
 pub fn run(setup: &Setup, args: &StrongArgs) -> Result<(), Failure> {
+    let contenders = measure_all(setup, args)?;
+    println!("{}", results_table(&contenders, args));
+    let (ours, theirs) = contenders.split_at(1 + args.beside.len());
+    if !theirs.is_empty() {
+        println!("{}", targets_table(&ours[0], theirs));
+    }
+    Ok(())
+}
+
+/// Records the rates for the report, beside etcd's better row.
+pub(crate) fn record(setup: &Setup, args: &StrongArgs, measurements: &mut Measurements) -> Result<(), Failure> {
+    let contenders = measure_all(setup, args)?;
+    let (ours, theirs) = contenders.split_at(1 + args.beside.len());
+    for phase in PHASES {
+        let rows = theirs.iter().map(|contender| &contender.samples[phase as usize]);
+        let better = rows.max_by(|one, other| one.rate().total_cmp(&other.rate())).ok_or("etcd was not measured")?;
+        let rates = [ours[0].samples[phase as usize].rates.clone(), better.rates.clone()];
+        measurements.add_pair(phase.as_str(), Unit::PerSecond, "etcd", rates);
+    }
+    if contenders.iter().flat_map(|contender| &contender.samples).any(|sample| sample.flood_result.failed > 0) {
+        return Err(format!("requests failed:\n{}", results_table(&contenders, args)).into());
+    }
+    Ok(())
+}
+
+/// Runs all rounds. Returns Isochrone, the binaries of `--beside` and etcd, in that order.
+fn measure_all(setup: &Setup, args: &StrongArgs) -> Result<Vec<Contender>, Failure> {
     let scratch = setup.scratch()?;
     let others = args.beside.iter().map(|binary| Setup::new(Some(binary.clone()), setup.dir.clone())).collect::<Result<Vec<_>, _>>()?;
     let clusters = std::iter::once(setup).chain(&others).map(start_cluster).collect::<Result<Vec<_>, _>>()?;
@@ -133,12 +164,7 @@ pub fn run(setup: &Setup, args: &StrongArgs) -> Result<(), Failure> {
     }
     let first = args.rounds as usize % contenders.len();
     contenders.rotate_right(first);
-    println!("{}", results_table(&contenders, args));
-    let (ours, theirs) = contenders.split_at(clusters.len());
-    if !theirs.is_empty() {
-        println!("{}", targets_table(&ours[0], theirs));
-    }
-    Ok(())
+    Ok(contenders)
 }
 
 /// Starts three daemons without network delays, and waits until they accept strong writes.
@@ -260,7 +286,7 @@ mod tests {
         let samples = rates.map(|rate| {
             let mut flood_result = FloodResult { took: Duration::from_secs(1), failed, ..FloodResult::default() };
             (0..rate + failed).for_each(|_| flood_result.times.record(Duration::from_millis(1)));
-            Sample { flood_result, cpu: Duration::ZERO }
+            Sample { flood_result, ..Sample::default() }
         });
         let request = Request::put("/", b"");
         Contender { name: "x".to_owned(), addresses: Vec::new(), pids: Vec::new(), put: request.clone(), get: request, keys: 0, samples }

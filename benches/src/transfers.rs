@@ -21,6 +21,8 @@ use crate::cluster::{Cluster, REQUEST_TIMEOUT};
 use crate::etcd::Etcd;
 use crate::http_client::{self, HttpConnection};
 use crate::latency::Latencies;
+use crate::measurements::{ISOCHRONE, Measurements, Unit, check_none_failed};
+use crate::servers::sample::alternate;
 use crate::setup::Setup;
 use crate::table::{Table, time};
 
@@ -160,22 +162,14 @@ fn name_of(account: u32) -> String {
 /// # Errors
 /// Fails if a cluster cannot be started, a connection fails, or money is lost.
 pub fn run(setup: &Setup, args: TransfersArgs) -> Result<(), Failure> {
-    let cluster = Cluster::start_as(setup, &["--regions".to_owned(), args.regions.to_string()])?;
-    cluster.await_strong()?;
-    let names: Vec<&str> = cluster.regions.iter().map(|region| region.name.as_str()).collect();
-    let one_way: Vec<Vec<Duration>> = names.iter().map(|from| names.iter().map(|to| cluster.one_way(from, to)).collect()).collect();
-    let scratch = setup.scratch()?;
-    let etcd = Etcd::start_apart(scratch.path(), &one_way)?;
-    etcd.move_leader(0)?;
-    let addresses: Vec<SocketAddr> = cluster.regions.iter().map(|region| region.http).collect();
-    let ours = measure(Server::Isochrone { idempotency_keys: args.idempotency_keys }, &addresses, args)?;
-    let theirs = measure(Server::Etcd, &etcd.addresses(), args)?;
+    let Rounds { names, etcd_version, sides } = measure_rounds(setup, args, 1)?;
+    let [ours, theirs] = sides.map(|mut rounds| rounds.remove(0));
     let title = format!("Transfers between {} accounts in {} s, {} clients in each region", args.accounts, args.seconds, args.clients);
     let mut table = Table::new(title, &["of", "region", "commits", "conflicts", "errors", "median of a commit"]);
-    for (server, results) in [("Isochrone", &ours), (etcd.version.as_str(), &theirs)] {
+    for (server, results) in [("Isochrone", &ours), (etcd_version.as_str(), &theirs)] {
         for (region, RegionResults { commits, conflicts, errors }) in names.iter().zip(results) {
             let [count, conflicts, errors] = [commits.count(), *conflicts, *errors].map(|count| count.to_string());
-            table.row([server.to_owned(), (*region).to_owned(), count, conflicts, errors, time(commits.quantile(0.5))]);
+            table.row([server.to_owned(), region.clone(), count, conflicts, errors, time(commits.quantile(0.5))]);
         }
     }
     let [commits, target] = [&ours, &theirs].map(|results| results.iter().map(|region| region.commits.count()).sum::<u64>());
@@ -184,6 +178,43 @@ pub fn run(setup: &Setup, args: TransfersArgs) -> Result<(), Failure> {
     targets.expect_zero("our errors", ours.iter().map(|region| region.errors).sum());
     println!("{table}\n{targets}");
     Ok(())
+}
+
+/// Records the rate of commits for the report, in all regions together.
+pub(crate) fn record(setup: &Setup, args: TransfersArgs, rounds: u32, measurements: &mut Measurements) -> Result<(), Failure> {
+    let Rounds { sides, .. } = measure_rounds(setup, args, rounds)?;
+    for (server, rounds) in [ISOCHRONE, "etcd"].into_iter().zip(sides) {
+        for regions in rounds {
+            check_none_failed(&format!("transactions of {server}"), regions.iter().map(|region| region.errors).sum())?;
+            let commits: u64 = regions.iter().map(|region| region.commits.count()).sum();
+            measurements.add("committed transfers", Unit::PerSecond, server, [commits as f64 / args.seconds as f64]);
+        }
+    }
+    Ok(())
+}
+
+struct Rounds {
+    /// The regions' names.
+    names: Vec<String>,
+    etcd_version: String,
+    /// Isochrone's results and etcd's, by round and region.
+    sides: [Vec<Vec<RegionResults>>; 2],
+}
+
+fn measure_rounds(setup: &Setup, args: TransfersArgs, rounds: u32) -> Result<Rounds, Failure> {
+    let cluster = Cluster::start_as(setup, &["--regions".to_owned(), args.regions.to_string()])?;
+    cluster.await_strong()?;
+    let names: Vec<String> = cluster.regions.iter().map(|region| region.name.clone()).collect();
+    let one_way: Vec<Vec<Duration>> = names.iter().map(|from| names.iter().map(|to| cluster.one_way(from, to)).collect()).collect();
+    let scratch = setup.scratch()?;
+    let etcd = Etcd::start_apart(scratch.path(), &one_way)?;
+    etcd.move_leader(0)?;
+    let addresses: Vec<SocketAddr> = cluster.regions.iter().map(|region| region.http).collect();
+    let sides = alternate(rounds, |side, _| match side {
+        0 => measure(Server::Isochrone { idempotency_keys: args.idempotency_keys }, &addresses, args),
+        _ => measure(Server::Etcd, &etcd.addresses(), args),
+    })?;
+    Ok(Rounds { names, etcd_version: etcd.version.clone(), sides })
 }
 
 fn measure(server: Server, addresses: &[SocketAddr], args: TransfersArgs) -> Result<Vec<RegionResults>, Failure> {

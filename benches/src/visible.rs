@@ -21,6 +21,7 @@ use crate::cluster::{Cluster, REQUEST_TIMEOUT, Region};
 use crate::flood::FloodResult;
 use crate::http_client::{self, HttpConnection};
 use crate::latency::{Latencies, rank};
+use crate::measurements::{Measurements, Unit, check_none_failed};
 use crate::pace::wait_until;
 use crate::rates::{Load, RAMP, RateSearch};
 use crate::setup::Setup;
@@ -119,6 +120,54 @@ pub fn run(setup: &Setup, args: VisibleArgs) -> Result<(), Failure> {
     }
 }
 
+/// Records the delay for the report: in an idle cluster, and then at `--rate`.
+pub(crate) fn record(setup: &Setup, args: VisibleArgs, rounds: u32, measurements: &mut Measurements) -> Result<(), Failure> {
+    let cluster = Cluster::start_stable(setup)?;
+    let pause = Duration::from_millis(args.pause_ms);
+    for run in 0..rounds {
+        let seen = probe(&cluster, ProbeOptions { writes: args.writes, pause, step: POLL_INTERVAL, end: None, run })?;
+        record_probes("delay without other writes", &seen, measurements)?;
+    }
+    let Some(rate) = args.rate else { return Ok(()) };
+    for run in rounds..2 * rounds {
+        let (seen, load) = probe_under_load(&cluster, args, rate, run)?;
+        // The load's own verdict includes its start and its last responses, which is too strict for a short round.
+        let (written, _) = load.finish()?;
+        let scheduled = u64::from(rate) * (RAMP.as_secs() + args.seconds);
+        if written.iter().any(|(_, result)| result.failed > 0 || result.times.count() < scheduled * 95 / 100) {
+            return Err(format!("the background writes failed or fell behind:\n{}", load_table(rate, &written)).into());
+        }
+        record_probes(&format!("delay at {rate} writes/s in each region"), &seen, measurements)?;
+        await_drained(&cluster, DRAIN_MAX)?;
+    }
+    Ok(())
+}
+
+/// Records the percentiles over all pairs of regions.
+fn record_probes(label: &str, seen: &[Results], measurements: &mut Measurements) -> Result<(), Failure> {
+    check_none_failed("writes", seen.iter().map(|results| results.failed).sum())?;
+    let mut micros = Vec::new();
+    for watcher in seen.iter().flat_map(|results| &results.watchers) {
+        check_none_failed(&format!("reads of replicated keys in {}", watcher.to), watcher.lost)?;
+        micros.extend(&watcher.beyond);
+    }
+    if micros.is_empty() {
+        return Err("no probe was written".into());
+    }
+    micros.sort_unstable();
+    measurements.add_percentiles(label, Unit::Millis, |quantile| rank(&micros, quantile).unwrap_or_default() as f64 / 1e3);
+    Ok(())
+}
+
+/// Starts a background load, and probes until it ends.
+fn probe_under_load(cluster: &Cluster, args: VisibleArgs, rate: u32, run: u32) -> Result<(Vec<Results>, Load), Failure> {
+    let load = Load::start(cluster, rate, Duration::from_secs(args.seconds));
+    thread::sleep(RAMP);
+    let pause = Duration::from_millis(args.pause_ms);
+    let seen = probe(cluster, ProbeOptions { writes: u32::MAX, pause, step: POLL_INTERVAL_LOADED, end: Some(load.end), run })?;
+    Ok((seen, load))
+}
+
 fn search(cluster: &Cluster, args: VisibleArgs, goal: u32) -> Result<(), Failure> {
     let mut tried = RateSearch::default();
     while let Some(rate) = tried.next(goal) {
@@ -133,10 +182,7 @@ fn search(cluster: &Cluster, args: VisibleArgs, goal: u32) -> Result<(), Failure
 
 /// Runs probes under a background load of `rate` writes per second per region. Returns whether that rate passed.
 fn loaded(cluster: &Cluster, args: VisibleArgs, rate: u32) -> Result<bool, Failure> {
-    let load = Load::start(cluster, rate, Duration::from_secs(args.seconds));
-    thread::sleep(RAMP);
-    let pause = Duration::from_millis(args.pause_ms);
-    let seen = probe(cluster, ProbeOptions { writes: u32::MAX, pause, step: POLL_INTERVAL_LOADED, end: Some(load.end), run: rate })?;
+    let (seen, load) = probe_under_load(cluster, args, rate, rate)?;
     let (written, is_kept) = load.finish()?;
     print_results(&seen, &format!("{rate} writes a second through each region"));
     println!("{}", load_table(rate, &written));

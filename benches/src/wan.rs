@@ -17,6 +17,7 @@ use crate::Failure;
 use crate::cluster::{Cluster, REQUEST_TIMEOUT, Region};
 use crate::http_client::{self, HttpConnection};
 use crate::latency::Latencies;
+use crate::measurements::{Measurements, Unit};
 use crate::setup::Setup;
 use crate::table::{Table, time, verdict};
 
@@ -108,18 +109,13 @@ struct Results {
 /// # Errors
 /// Fails if the cluster cannot be started, or a connection fails.
 pub fn run(setup: &Setup, args: WanArgs) -> Result<(), Failure> {
-    let cluster = Cluster::start_stable_as(setup, &["--regions".to_owned(), args.regions.to_string()])?;
-    cluster.await_strong()?;
-    let results: Vec<Result<Results, Failure>> = thread::scope(|scope| {
-        let clients: Vec<_> = cluster.regions.iter().map(|region| scope.spawn(|| client(&cluster, region, args.count))).collect();
-        clients.into_iter().map(|client| client.join().unwrap_or_else(|_| Err("a client panicked".into()))).collect()
-    });
+    let cluster = start(setup, args)?;
+    let results = run_clients(&cluster, args.count, 0)?;
     let title =
         format!("Strong operations in {} regions with the published delays, one client in each, {} of each kind", args.regions, args.count);
     let mut table = Table::new(title, &["region", "what", "count", "p50", "p99", "p50 above the minimum", "target", "met"]);
     let mut failed = 0;
     for (region, results) in cluster.regions.iter().zip(results) {
-        let results = results?;
         for (kind, times) in &results.kinds {
             table.row(cells(&region.name, *kind, times));
         }
@@ -131,6 +127,39 @@ pub fn run(setup: &Setup, args: WanArgs) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Records each region's median latencies for the report.
+pub(crate) fn record(setup: &Setup, args: WanArgs, rounds: u32, measurements: &mut Measurements) -> Result<(), Failure> {
+    let cluster = start(setup, args)?;
+    for round in 0..rounds {
+        for (region, results) in cluster.regions.iter().zip(run_clients(&cluster, args.count, round)?) {
+            if let Some(last) = results.last_failure {
+                return Err(format!("{} requests failed in {}, the last with {last}", results.failed, region.name).into());
+            }
+            // In a short round, most warm writes are only the second of their key, which is no steady state.
+            for kind in [Kind::Read, Kind::WarmCas, Kind::ColdElsewhere] {
+                let label = format!("{}: {}, p50", region.name, kind.text());
+                let times = results.kinds.get(&kind).ok_or_else(|| format!("{label}: no request was of this kind; raise --count"))?;
+                measurements.add_own(&label, Unit::Millis, times.took.quantile(0.5).as_secs_f64() * 1e3);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn start(setup: &Setup, args: WanArgs) -> Result<Cluster, Failure> {
+    let cluster = Cluster::start_stable_as(setup, &["--regions".to_owned(), args.regions.to_string()])?;
+    cluster.await_strong()?;
+    Ok(cluster)
+}
+
+/// Runs a client in each region. Each round has its own keys, so that its first writes are cold.
+fn run_clients(cluster: &Cluster, count: u32, round: u32) -> Result<Vec<Results>, Failure> {
+    thread::scope(|scope| {
+        let clients: Vec<_> = cluster.regions.iter().map(|region| scope.spawn(move || client(cluster, region, count, round))).collect();
+        clients.into_iter().map(|client| client.join().map_err(|_| "a client panicked")?).collect()
+    })
+}
+
 fn cells(region: &str, kind: Kind, times: &Times) -> Vec<String> {
     let (beyond, target) = (times.beyond.quantile(0.5), kind.beyond());
     let figures = [times.took.count().to_string(), time(times.took.quantile(0.5)), time(times.took.quantile(0.99)), time(beyond)];
@@ -140,11 +169,11 @@ fn cells(region: &str, kind: Kind, times: &Times) -> Vec<String> {
     cells
 }
 
-fn client(cluster: &Cluster, region: &Region, count: u32) -> Result<Results, Failure> {
+fn client(cluster: &Cluster, region: &Region, count: u32, round: u32) -> Result<Results, Failure> {
     let mut client = Client { region, conn: HttpConnection::connect(region.http, REQUEST_TIMEOUT)?, results: Results::default() };
     let mut minimum = Vec::new();
     for number in 0..count {
-        let key = format!("wan/{}/{number}", region.name);
+        let key = format!("wan/{round}/{}/{number}", region.name);
         // Look up the placement first, so that it is not timed.
         let replicas = region.replicas_of("strong", &key)?;
         minimum.push(MinLatency::of(cluster, &region.name, &replicas));
@@ -153,13 +182,13 @@ fn client(cluster: &Cluster, region: &Region, count: u32) -> Result<Results, Fai
     }
     let mut etag = String::new();
     for number in (0..count).map(|number| number % 10) {
-        let key = format!("wan/{}/{number}", region.name);
+        let key = format!("wan/{round}/{}/{number}", region.name);
         if let Some(new) = client.write(&key, "", minimum[number as usize], |_| Kind::WarmWrite)? {
             etag = new;
         }
     }
     let last = (count - 1) % 10;
-    let key = format!("wan/{}/{last}", region.name);
+    let key = format!("wan/{round}/{}/{last}", region.name);
     for _ in 0..count {
         let condition = format!("If-Match: {etag}\r\n");
         if let Some(new) = client.write(&key, &condition, minimum[last as usize], |_| Kind::WarmCas)? {
@@ -167,7 +196,7 @@ fn client(cluster: &Cluster, region: &Region, count: u32) -> Result<Results, Fai
         }
     }
     for number in 0..count {
-        let request = http_client::get(&format!("/v1/kv/strong/wan/{}/{number}", region.name));
+        let request = http_client::get(&format!("/v1/kv/strong/wan/{round}/{}/{number}", region.name));
         client.round_trip(&request, minimum[number as usize], |_| Kind::Read)?;
     }
     Ok(client.results)

@@ -102,6 +102,8 @@ enum Benchmark {
         #[arg(long)]
         log: Option<std::path::PathBuf>,
     },
+    /// Measure the manual's figures, and rewrite its tables and plots. Run it in the repository's root. Exits with 1 after a failure.
+    Report(benches::report::ReportArgs),
     /// Run all benchmarks in sequence, with their defaults.
     All {
         /// A smoke test with small, short runs. The results mean little.
@@ -193,6 +195,7 @@ fn measure(setup: &Setup, benchmark: &Benchmark) -> Result<(), Failure> {
         Benchmark::Apply(args) => benches::apply::run(setup, *args),
         Benchmark::Idle(args) => benches::idle::run(setup, *args),
         Benchmark::Mix(args) => mix::run(setup, *args),
+        Benchmark::Report(args) => benches::report::run(setup, args),
         Benchmark::All { short } => {
             all(*short)?.iter().for_each(|benchmark| run_and_report(setup, benchmark));
             Ok(())
@@ -207,14 +210,25 @@ fn run_and_report(setup: &Setup, benchmark: &Benchmark) {
     }
 }
 
+fn run(arguments: Arguments) -> Result<(), Failure> {
+    if matches!(&arguments.benchmark, Benchmark::Report(args) if args.render) {
+        return benches::report::render();
+    }
+    pace::reduce_timer_slack();
+    process::install_cleanup()?;
+    let setup = Setup::new(arguments.binary, arguments.dir)?;
+    println!("{}\n", setup.machine());
+    measure(&setup, &arguments.benchmark)
+}
+
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    pace::reduce_timer_slack();
-    let prepared = process::install_cleanup().map_err(Failure::from).and_then(|()| Setup::new(arguments.binary, arguments.dir));
-    match prepared {
-        Ok(setup) => {
-            println!("{}\n", setup.machine());
-            run_and_report(&setup, &arguments.benchmark);
+    let is_report = matches!(arguments.benchmark, Benchmark::Report(_));
+    match run(arguments) {
+        Ok(()) => {}
+        Err(failure) if is_report => {
+            eprintln!("The report failed: {failure}");
+            return ExitCode::FAILURE;
         }
         Err(failure) => println!("Not measured: {failure}"),
     }
@@ -238,7 +252,7 @@ mod tests {
         assert_eq!((every(true).len(), every(false).len()), (SHORT.len(), SHORT.len()));
         let commands = Arguments::command();
         let shown = commands.get_subcommands().filter(|command| !command.is_hide_set());
-        let names: Vec<&str> = shown.map(clap::Command::get_name).filter(|name| *name != "all").collect();
+        let names: Vec<&str> = shown.map(clap::Command::get_name).filter(|name| !["all", "report"].contains(name)).collect();
         assert!(names.iter().all(|name| SHORT.iter().any(|line| line[0] == *name)), "{names:?}");
         let long = every(false);
         assert!(matches!(long.last(), Some(Benchmark::Million(args)) if args.keys == 1_000_000));

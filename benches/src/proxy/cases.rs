@@ -37,6 +37,8 @@ pub enum ProxyCase {
     Http2Tls,
     /// Cache misses: every request is for a new URL.
     Miss,
+    /// The same in a full cache, where Isochrone does not store a URL at its first request.
+    FullMiss,
     /// An uncacheable (private) response.
     Private,
     /// An uncacheable response, at half of nginx's maximum rate.
@@ -89,6 +91,7 @@ impl ProxyCase {
             Self::Http2 => "1 KiB hit, HTTP/2",
             Self::Http2Tls => "1 KiB hit, HTTP/2 over TLS",
             Self::Miss => "miss",
+            Self::FullMiss => "miss, full cache",
             Self::HalfLoadMiss => "miss, half load",
             Self::Private => "uncacheable",
             Self::HalfLoad => "uncacheable, half load",
@@ -115,7 +118,7 @@ impl ProxyCase {
         match self {
             Self::Hit64k => "/64k",
             Self::Hit1m => "/1m",
-            Self::Miss | Self::HalfLoadMiss => "/new/",
+            Self::Miss | Self::FullMiss | Self::HalfLoadMiss => "/new/",
             Self::Private | Self::HalfLoad => "/private",
             _ => "/1k",
         }
@@ -161,7 +164,7 @@ impl ProxyCase {
                 pipeline_depth: 1,
                 connections: args.connections,
                 is_absent: false,
-                is_new: self == Self::Miss,
+                is_new: matches!(self, Self::Miss | Self::FullMiss),
                 processors: None,
             }),
         }

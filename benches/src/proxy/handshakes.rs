@@ -17,7 +17,7 @@ use rustls::{ClientConfig, ClientConnection, HandshakeKind, RootCertStore, Strea
 
 use super::ProxyArgs;
 use super::origin::Origin;
-use super::proxies::{start_daemon, start_nginx};
+use super::proxies::{AMPLE_CACHE_MIB, start_daemon, start_nginx};
 use crate::Failure;
 use crate::debian::{ensure, program, version};
 use crate::servers::process_tree;
@@ -94,7 +94,7 @@ fn compare(
         "server {{ listen {theirs} reuseport ssl; ssl_protocols TLSv1.3; ssl_certificate ../site.crt; ssl_certificate_key ../site.key;\n\
          location / {{ proxy_pass http://origin; }} }}\n"
     );
-    let nginx = start_nginx(&dir.join("nginx"), to, &server, theirs)?;
+    let nginx = start_nginx(&dir.join("nginx"), to, &server, theirs, AMPLE_CACHE_MIB)?;
     let (servers, mut rounds) = ([(daemon.pid(), ours), (nginx.pid(), theirs)], [Vec::new(), Vec::new()]);
     for server in (0..args.rounds as usize * 2).map(|turn| (turn / 2 + turn) % 2) {
         rounds[server].push(round(servers[server], &dir.join("site.crt"), resumes, Duration::from_secs(args.seconds))?);

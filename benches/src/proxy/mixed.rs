@@ -14,7 +14,8 @@ use super::origin::ScriptedOrigin;
 use super::proxies::{Proxy, start_isochrone, varnish};
 use crate::Failure;
 use crate::http_client::{self, HttpConnection};
-use crate::servers::sample::median;
+use crate::measurements::{Measurements, Unit};
+use crate::servers::sample::medians;
 use crate::setup::Setup;
 use crate::table::Table;
 use crate::zipf::Zipf;
@@ -25,11 +26,13 @@ const CRAWLED_BYTES: usize = 40_000;
 const OBJECTS: u64 = 3000;
 const SKEW: f64 = 0.9;
 const COUNTED_REQUESTS: usize = 10_000;
+const LABELS: [&str; 2] = ["hit ratio by requests", "hit ratio by bytes"];
 
 /// An object's number and size.
 type Object = (u64, usize);
 
-pub(super) fn measure(setup: &Setup, dir: &Path, rounds: u32) -> Result<Table, Failure> {
+/// For each of [`LABELS`], Isochrone's and Varnish's percentages. Each round has another trace.
+fn samples(setup: &Setup, dir: &Path, rounds: u32) -> Result<[[Vec<f64>; 2]; 2], Failure> {
     let body = |path: &str| vec![b'm'; path.rsplit('/').next().and_then(|size| size.parse().ok()).unwrap_or_default()];
     let mut ours = Vec::new();
     let mut theirs = Vec::new();
@@ -39,9 +42,20 @@ pub(super) fn measure(setup: &Setup, dir: &Path, rounds: u32) -> Result<Table, F
         ours.push(hit_percentages(&start_isochrone(setup, dir, origin.address, MEMORY_MIB)?, &origin, &trace)?);
         theirs.push(hit_percentages(&varnish(dir, origin.address, MEMORY_MIB)?, &origin, &trace)?);
     }
+    Ok([0, 1].map(|index| [&ours, &theirs].map(|rounds| rounds.iter().map(|round| round[index]).collect())))
+}
+
+pub(super) fn record(setup: &Setup, dir: &Path, rounds: u32, measurements: &mut Measurements) -> Result<(), Failure> {
+    for (label, sides) in LABELS.into_iter().zip(samples(setup, dir, rounds)?) {
+        measurements.add_pair(label, Unit::Percent, "Varnish", sides);
+    }
+    Ok(())
+}
+
+pub(super) fn measure(setup: &Setup, dir: &Path, rounds: u32) -> Result<Table, Failure> {
     let mut table = Table::of_targets(format!("Hits with mixed sizes in {MEMORY_MIB} MiB, the median of {rounds} traces"));
-    for (index, label) in ["by requests", "by bytes"].into_iter().enumerate() {
-        let [ours, theirs] = [&ours, &theirs].map(|rounds| median(rounds.iter().map(|round| round[index])).unwrap_or_default());
+    for (label, sides) in LABELS.into_iter().zip(samples(setup, dir, rounds)?) {
+        let [ours, theirs] = medians(sides);
         table.add_verdict(label, format!(">= {theirs:.1} % (Varnish)"), format!("{ours:.1} %"), ours >= theirs);
     }
     Ok(table)

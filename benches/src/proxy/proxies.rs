@@ -17,6 +17,8 @@ use crate::servers::started;
 use crate::setup::Setup;
 use crate::single::DaemonSpec;
 
+/// A cache size that a short run does not fill.
+pub(super) const AMPLE_CACHE_MIB: u64 = 1024;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
 /// `-j none` keeps Varnish from switching users, so its directory can have any owner. With the default `nuke_limit`, a full cache
 /// cuts off a response for which it has to evict over 50 objects.
@@ -43,12 +45,13 @@ pub(super) struct Proxies {
 
 impl Proxies {
     /// Starts all proxies. Isochrone and nginx are required, and Varnish is optional.
-    pub(super) fn start(setup: &Setup, dir: &Path) -> Result<Self, Failure> {
+    pub(super) fn start(setup: &Setup, dir: &Path, cache_mib: u64) -> Result<Self, Failure> {
         crate::servers::certificate(dir)?;
         let origin = Origin::start(dir)?;
         let to = origin.at.address;
-        let mut proxies = Self { ready: vec![start_isochrone(setup, dir, to, 1024)?, nginx(dir, to)?], origin, absent: Vec::new() };
-        match varnish(dir, to, 1024) {
+        let mut proxies =
+            Self { ready: vec![start_isochrone(setup, dir, to, cache_mib)?, nginx(dir, to, cache_mib)?], origin, absent: Vec::new() };
+        match varnish(dir, to, cache_mib) {
             Ok(varnish) => proxies.ready.push(varnish),
             Err(failure) => proxies.absent.push(format!("Varnish: {failure}")),
         }
@@ -89,25 +92,25 @@ pub(super) fn start_daemon(setup: &Setup, dir: &Path, settings: &str, cluster_fi
 }
 
 /// Starts nginx in `dir` as a cache in front of `to`. `servers` completes its `http` block, and has to listen at `address`.
-pub(super) fn start_nginx(dir: &Path, to: SocketAddr, servers: &str, address: SocketAddr) -> Result<Process, Failure> {
+pub(super) fn start_nginx(dir: &Path, to: SocketAddr, servers: &str, address: SocketAddr, cache_mib: u64) -> Result<Process, Failure> {
     ensure("nginx", || version("nginx", "-v"))?;
     fs::create_dir_all(dir)?;
-    fs::write(dir.join("nginx.conf"), configuration(servers, to))?;
+    fs::write(dir.join("nginx.conf"), configuration(servers, to, cache_mib))?;
     let mut command = program("nginx");
     command.arg("-p").arg(dir).args(["-c", "nginx.conf", "-e", "stderr"]).args(user_args());
     started(&mut command, &dir.join("nginx.log"), address)
 }
 
-fn nginx(dir: &Path, to: SocketAddr) -> Result<Proxy, Failure> {
+fn nginx(dir: &Path, to: SocketAddr, cache_mib: u64) -> Result<Proxy, Failure> {
     let [plain, http2, tls] = [free_address(), free_address(), free_address()];
-    let process = start_nginx(&dir.join("nginx"), to, &servers([plain, http2, tls]), plain)?;
+    let process = start_nginx(&dir.join("nginx"), to, &servers([plain, http2, tls]), plain, cache_mib)?;
     let at = |address| Endpoint { pid: process.pid(), address };
     Ok(Proxy { server: Server::NginxCache, plain: at(plain), tls: Some(at(tls)), http2: Some(at(http2)), _process: process })
 }
 
 /// A production-style configuration with keep-alive connections to the origin. `proxy_cache_lock` is off, because it would queue requests
 /// for private responses.
-fn configuration(servers: &str, to: SocketAddr) -> String {
+fn configuration(servers: &str, to: SocketAddr, cache_mib: u64) -> String {
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
     format!(
         r#"daemon off;
@@ -125,7 +128,7 @@ http {{
   fastcgi_temp_path fastcgi;
   uwsgi_temp_path uwsgi;
   scgi_temp_path scgi;
-  proxy_cache_path cached levels=1:2 keys_zone=pages:256m max_size=1g inactive=1d use_temp_path=off;
+  proxy_cache_path cached levels=1:2 keys_zone=pages:256m max_size={cache_mib}m inactive=1d use_temp_path=off;
   upstream origin {{ server {to}; keepalive 256; }}
   proxy_http_version 1.1;
   proxy_set_header Connection "";
@@ -169,7 +172,7 @@ mod tests {
     #[test]
     fn each_listener_of_nginx_is_named_once() {
         let ports = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let text = configuration(&servers(ports), SocketAddr::from(([127, 0, 0, 1], 4)));
+        let text = configuration(&servers(ports), SocketAddr::from(([127, 0, 0, 1], 4)), AMPLE_CACHE_MIB);
         assert!(ports.iter().all(|port| text.matches(&format!("listen {port} ")).count() == 1), "{text}");
         assert_eq!(text.matches('{').count(), text.matches('}').count());
     }

@@ -18,6 +18,7 @@ use super::origin::ScriptedOrigin;
 use crate::cluster::{Cluster, REQUEST_TIMEOUT, Region};
 use crate::http_client::{self, HttpConnection};
 use crate::latency::Latencies;
+use crate::measurements::{Measurements, Unit, check_none_failed};
 use crate::pace::{Schedule, wait_until};
 use crate::setup::Setup;
 use crate::table::{Table, time};
@@ -50,12 +51,7 @@ pub struct RegionsArgs {
 /// # Errors
 /// Fails if the cluster does not start, or a request fails.
 pub fn run(setup: &Setup, args: RegionsArgs) -> Result<(), Failure> {
-    let origin = ScriptedOrigin::start(Duration::from_millis(20), |_| vec![b'p'; 1 << 10])?;
-    let cluster = Cluster::start_stable_with(setup, &["proxy.purge_clients=127.0.0.1".to_owned()])?;
-    let site = |name: String, more| format!("[[origin]]\nhosts = \"{name}\"\nupstreams = \"http://{}\"\n{more}\n", origin.address);
-    let sites = (0..ORIGINS).map(|number| site(format!("shielded-{number}"), "shield = true") + &site(format!("plain-{number}"), ""));
-    admin::apply(cluster.region(0), &sites.collect::<String>())?;
-    cluster.await_strong()?;
+    let (cluster, origin) = start(setup)?;
 
     let mut table = Table::of_targets("Three regions as one cache");
     let shielded = origin_load(&cluster, &origin, "shielded", args.requests)?;
@@ -63,11 +59,11 @@ pub fn run(setup: &Setup, args: RegionsArgs) -> Result<(), Failure> {
     table.note("the same without, the origin 20 ms away", format!("{:.2}", origin_load(&cluster, &origin, "plain", args.requests)?));
 
     let (long, short) = (Duration::from_secs(args.seconds), Duration::from_secs(args.seconds.div_ceil(6)));
-    purges(&cluster, LOW_RATE, short, &mut table)?;
+    add_verdicts(&mut table, LOW_RATE, &purges(&cluster, LOW_RATE, short)?);
     let mut calm = hits(cluster.region(0), short)?;
     let busy = thread::scope(|scope| {
         let busy = scope.spawn(|| hits(cluster.region(0), long));
-        purges(&cluster, args.rate, long, &mut table)?;
+        add_verdicts(&mut table, args.rate, &purges(&cluster, args.rate, long)?);
         busy.join().map_err(|_| "a client panicked")?
     })?;
     calm.add(&hits(cluster.region(0), short)?);
@@ -83,6 +79,31 @@ pub fn run(setup: &Setup, args: RegionsArgs) -> Result<(), Failure> {
         plugins.into_iter().max().unwrap_or_default(),
     );
     println!("{table}");
+    Ok(())
+}
+
+fn start(setup: &Setup) -> Result<(Cluster, ScriptedOrigin), Failure> {
+    let origin = ScriptedOrigin::start(Duration::from_millis(20), |_| vec![b'p'; 1 << 10])?;
+    let cluster = Cluster::start_stable_with(setup, &["proxy.purge_clients=127.0.0.1".to_owned()])?;
+    let site = |name: String, more| format!("[[origin]]\nhosts = \"{name}\"\nupstreams = \"http://{}\"\n{more}\n", origin.address);
+    let sites = (0..ORIGINS).map(|number| site(format!("shielded-{number}"), "shield = true") + &site(format!("plain-{number}"), ""));
+    admin::apply(cluster.region(0), &sites.collect::<String>())?;
+    cluster.await_strong()?;
+    Ok((cluster, origin))
+}
+
+/// Records the latency of purges for the report.
+pub(crate) fn record(setup: &Setup, args: RegionsArgs, rounds: u32, measurements: &mut Measurements) -> Result<(), Failure> {
+    let (cluster, _origin) = start(setup)?;
+    for rate in [LOW_RATE, args.rate] {
+        for _ in 0..rounds {
+            let latencies = purges(&cluster, rate, Duration::from_secs(args.seconds))?;
+            check_none_failed("confirmations of purges", latencies.missing_confirmations())?;
+            measurements.add_percentiles(&format!("receipt at {rate} purges/s"), Unit::Millis, |quantile| {
+                latencies.acknowledged.quantile(quantile).as_secs_f64() * 1e3
+            });
+        }
+    }
     Ok(())
 }
 
@@ -129,8 +150,21 @@ fn hits(region: &Region, time: Duration) -> Result<Latencies, Failure> {
     Ok(times)
 }
 
-/// Sends purges, and reports their latency beyond the network delay.
-fn purges(cluster: &Cluster, rate: u32, time: Duration, table: &mut Table) -> Result<(), Failure> {
+/// Latencies beyond the network delay.
+struct PurgeLatencies {
+    /// One for each receipt.
+    acknowledged: Latencies,
+    /// One for each region that has confirmed a purge.
+    applied: Latencies,
+}
+
+impl PurgeLatencies {
+    fn missing_confirmations(&self) -> u64 {
+        3 * self.acknowledged.count() - self.applied.count()
+    }
+}
+
+fn purges(cluster: &Cluster, rate: u32, time: Duration) -> Result<PurgeLatencies, Failure> {
     let (count, start) = (rate.div_ceil(9) * 3, Instant::now() + Duration::from_millis(300));
     let results = lanes(count, |lane| {
         let from = cluster.region(lane);
@@ -154,6 +188,11 @@ fn purges(cluster: &Cluster, rate: u32, time: Duration, table: &mut Table) -> Re
         acknowledged.record(*whole);
         regions.iter().for_each(|took| applied.record(*took));
     }
+    Ok(PurgeLatencies { acknowledged, applied })
+}
+
+fn add_verdicts(table: &mut Table, rate: u32, latencies: &PurgeLatencies) {
+    let PurgeLatencies { acknowledged, applied } = latencies;
     table.at_most(
         format!("{rate} purges/s: acknowledged, beyond the longest round trip, p99"),
         Duration::from_millis(20),
@@ -166,7 +205,6 @@ fn purges(cluster: &Cluster, rate: u32, time: Duration, table: &mut Table) -> Re
     );
     table.expect_zero(
         format!("{rate} purges/s: confirmations missing, of {} purges", acknowledged.count()),
-        3 * acknowledged.count() - applied.count(),
+        latencies.missing_confirmations(),
     );
-    Ok(())
 }

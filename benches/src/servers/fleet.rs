@@ -8,7 +8,7 @@ use isochrone_test_origin::free_address;
 
 use super::nginx::Nginx;
 use super::server::{Endpoint, KvStore, Server, Site};
-use super::start::{Settings, started};
+use super::start::started;
 use super::varnish::Varnish;
 use super::wrk;
 use crate::debian::{ensure, program, version};
@@ -36,7 +36,6 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Fleet {
     pub(super) sites: Vec<Site>,
     pub(super) stores: Vec<KvStore>,
-    pub(super) settings: Vec<Settings>,
     /// The servers that were left out, each with the reason.
     pub(super) absent: Vec<String>,
     processes: Vec<Process>,
@@ -88,9 +87,6 @@ impl Fleet {
         wrk::write(&format!("https://{}{PREFIX}1k", tls.address), 1 << 10, dir)?;
         self.sites.push(Site { server: Server::Isochrone, prefix: PREFIX, plain, tls: Some(tls), http2: Some(plain) });
         self.stores.extend([false, true].map(|is_durable| KvStore { server: Server::Isochrone, at: plain, is_durable }));
-        let version = version(&setup.binary.display().to_string(), "--version").unwrap_or_default();
-        self.settings
-            .push(Settings { server: format!("Isochrone {version}"), text: format!("# Besides what has to be given:{MEMORY_SETTINGS}") });
         Ok(())
     }
 
@@ -103,7 +99,6 @@ impl Fleet {
         let site = Site { server: Server::Nginx, prefix: "/", plain, tls: Some(at(nginx.tls)), http2: Some(at(nginx.http2)) };
         self.sites.push(site);
         self.sites.push(Site { server: Server::NginxCache, prefix: "/", plain: at(nginx.cache), tls: None, http2: None });
-        self.settings.push(nginx.settings);
         Ok(())
     }
 
@@ -113,7 +108,6 @@ impl Fleet {
         let plain = self.adopt(varnish.process, varnish.address);
         self.folders.extend(varnish.folder);
         self.sites.push(Site { server: Server::Varnish, prefix: "/", plain, tls: None, http2: Some(plain) });
-        self.settings.push(varnish.settings);
         Ok(())
     }
 
@@ -130,13 +124,11 @@ impl Fleet {
         let redis = Redis::start(dir, sync)?;
         let (at, is_durable) = (self.adopt(redis.process, redis.address), sync == Sync::Always);
         self.stores.push(KvStore { server: Server::Redis, at, is_durable });
-        let text = if is_durable { "appendonly yes\nappendfsync always\nsave \"\"" } else { "appendonly no\nsave \"\"" };
-        self.settings.push(Settings { server: redis.version, text: text.to_owned() });
         Ok(())
     }
 
     fn memcached(&mut self, dir: &Path) -> Result<(), Failure> {
-        let version = ensure("memcached", || version("memcached", "-V"))?;
+        ensure("memcached", || version("memcached", "-V"))?;
         let address = free_address();
         let threads = std::thread::available_parallelism().map_or(1, usize::from).to_string();
         let mut command = program("memcached");
@@ -145,8 +137,6 @@ impl Fleet {
         let process = started(&mut command, &dir.join("memcached.log"), address)?;
         let at = self.adopt(process, address);
         self.stores.push(KvStore { server: Server::Memcached, at, is_durable: false });
-        self.settings
-            .push(Settings { server: format!("memcached {version}"), text: format!("memcached {} -t {threads}", MEMCACHED.join(" ")) });
         Ok(())
     }
 

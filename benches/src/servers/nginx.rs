@@ -6,7 +6,7 @@ use std::path::Path;
 
 use isochrone_test_origin::free_address;
 
-use super::start::{Settings, started};
+use super::start::started;
 use crate::Failure;
 use crate::debian::{ensure, program, version};
 use crate::process::Process;
@@ -23,14 +23,13 @@ pub(super) struct Nginx {
     pub(super) tls: SocketAddr,
     /// A `proxy_cache` in front of `plain`.
     pub(super) cache: SocketAddr,
-    pub(super) settings: Settings,
 }
 
 impl Nginx {
     /// Starts nginx in `dir`, which must contain `files`, `bench.crt` and `bench.key`. The cache goes to `cached`. `small_value` is the
     /// short value. Installs the Debian package if nginx is missing.
     pub(super) fn start(dir: &Path, small_value: &str) -> Result<Self, Failure> {
-        let version = ensure("nginx", || version("nginx", "-v"))?;
+        ensure("nginx", || version("nginx", "-v"))?;
         let [plain, http2, tls, cache] = [free_address(), free_address(), free_address(), free_address()];
         let text = configuration([plain, http2, tls, cache], small_value);
         fs::create_dir_all(dir.join("nginx"))?;
@@ -40,8 +39,7 @@ impl Nginx {
         let user: &[&str] = if is_root() { &["-g", "user root;"] } else { &[] };
         command.arg("-p").arg(dir).args(["-c", "nginx.conf", "-e", "stderr"]).args(user);
         let process = started(&mut command, &dir.join("nginx.log"), plain)?;
-        let settings = Settings { server: format!("nginx {version}"), text };
-        Ok(Self { process, plain, http2, tls, cache, settings })
+        Ok(Self { process, plain, http2, tls, cache })
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::Failure;
 use crate::flood::FloodResult;
 
 /// The results that a load generator reports.
@@ -59,6 +60,23 @@ impl Sample {
     }
 }
 
+/// Measures sides 0 and 1 once in each round, and returns the results of each. They take turns to go first.
+pub(crate) fn alternate<T>(rounds: u32, mut measure: impl FnMut(usize, u32) -> Result<T, Failure>) -> Result<[Vec<T>; 2], Failure> {
+    let mut results = [Vec::new(), Vec::new()];
+    for round in 0..rounds {
+        let first = round as usize % 2;
+        for side in [first, 1 - first] {
+            results[side].push(measure(side, round)?);
+        }
+    }
+    Ok(results)
+}
+
+/// The median of each side, or zero if it has no values.
+pub(crate) fn medians(sides: [Vec<f64>; 2]) -> [f64; 2] {
+    sides.map(|values| median(values.into_iter()).unwrap_or_default())
+}
+
 /// The median, or `None` if there are no values.
 pub(crate) fn median(figures: impl Iterator<Item = f64>) -> Option<f64> {
     let mut sorted: Vec<f64> = figures.collect();
@@ -81,6 +99,13 @@ pub(crate) mod tests {
     pub(in crate::servers) fn sample(succeeded: u64, cpu_ms: u64) -> Sample {
         let result = LoadResult { succeeded, took: Duration::from_secs(1), bytes: succeeded * 1024, ..LoadResult::default() };
         Sample { result, cpu: Duration::from_millis(cpu_ms) }
+    }
+
+    #[test]
+    fn the_sides_take_turns_to_go_first() {
+        let mut turns = 0..;
+        let results = alternate(3, |_, _| Ok(turns.next().expect("endless")));
+        assert_eq!(results.expect("no failure"), [[0, 3, 4], [1, 2, 5]]);
     }
 
     #[test]

@@ -12,15 +12,6 @@ use crate::process::Process;
 const READY_MAX: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(20);
 
-/// A server's configuration, for the report. It contains no local paths.
-#[derive(Debug, Clone)]
-pub(crate) struct Settings {
-    /// Its name and version.
-    pub(crate) server: String,
-    /// Its configuration file or flags.
-    pub(crate) text: String,
-}
-
 /// Starts a server and waits until it listens.
 ///
 /// # Errors

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use isochrone_test_origin::free_address;
 
-use super::start::{Settings, started};
+use super::start::started;
 use crate::Failure;
 use crate::debian::{ensure, program, version};
 use crate::process::{Process, Scratch};
@@ -21,7 +21,6 @@ pub(super) struct Varnish {
     pub(super) process: Process,
     /// Serves HTTP/1.1 and HTTP/2.
     pub(super) address: SocketAddr,
-    pub(super) settings: Settings,
     /// Its working directory, which is removed on drop.
     pub(super) folder: Option<Scratch>,
 }
@@ -29,7 +28,7 @@ pub(super) struct Varnish {
 impl Varnish {
     /// Starts Varnish in front of `origin`, with its configuration and log in `dir`. Installs the Debian package if Varnish is missing.
     pub(super) fn start(dir: &Path, origin: SocketAddr) -> Result<Self, Failure> {
-        let version = ensure("varnish", || version("varnishd", "-V"))?;
+        ensure("varnish", || version("varnishd", "-V"))?;
         let address = free_address();
         let (text, file) = (configuration(origin), dir.join("varnish.vcl"));
         fs::write(&file, &text)?;
@@ -39,8 +38,7 @@ impl Varnish {
         let mut command = program("varnishd");
         command.args(FLAGS).arg("-n").arg(own).arg("-f").arg(&file).args(["-a", &address.to_string()]);
         let process = started(&mut command, &dir.join("varnish.log"), address)?;
-        let text = format!("varnishd {} -n FOLDER -f varnish.vcl -a {address}\n\n{text}", FLAGS.join(" "));
-        Ok(Self { process, address, settings: Settings { server: format!("Varnish {version}"), text }, folder })
+        Ok(Self { process, address, folder })
     }
 }
 

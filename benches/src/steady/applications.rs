@@ -20,7 +20,7 @@ use crate::memory::load;
 use crate::process::cpu_time;
 use crate::redis_load::Server;
 use crate::resp::Sync;
-use crate::servers::sample::median;
+use crate::servers::sample::{alternate, median, medians};
 use crate::setup::Setup;
 
 const TAG_ENTRIES: u64 = 50_000;
@@ -35,19 +35,21 @@ const DELETED_KEYS: u64 = 200_000;
 
 type HeavyCommand<'a> = &'a (dyn Fn(&mut Client) -> Result<(), Failure> + std::marker::Sync);
 
-/// The CPU time of the whole process, including what it does in the next seconds.
 pub(super) fn tag(setup: &Setup, args: &SteadyArgs, report: &mut Report) -> Result<(), Failure> {
+    let figures = medians(tag_cpu_ms(setup, args)?);
+    report.add(format!("CPU time to invalidate a tag of {TAG_ENTRIES} entries, in ms"), figures, Target::AtMost(5.0 * figures[1]));
+    Ok(())
+}
+
+/// The CPU time of the whole process, including what it does in the next seconds.
+pub(super) fn tag_cpu_ms(setup: &Setup, args: &SteadyArgs) -> Result<[Vec<f64>; 2], Failure> {
     let scratch = setup.scratch()?;
     let budget = args.budget_mib * MIB;
     let servers = [isochrone_cache(setup, scratch.path(), budget, 256 * MIB)?, redis_cache(scratch.path(), Sync::EverySecond, budget)?];
-    let mut figures = [0.0; 2];
-    for (figure, server) in figures.iter_mut().zip(&servers) {
+    for server in &servers {
         load(server.address, &server.process, &Request::set("filler:", noise(1000).as_bytes()), TURNOVERS * budget / 1000)?;
-        let rounds = (0..args.rounds).map(|round| invalidation_cpu_ms(server, round)).collect::<Result<Vec<_>, _>>()?;
-        *figure = median(rounds.into_iter()).unwrap_or_default();
     }
-    report.add(format!("CPU time to invalidate a tag of {TAG_ENTRIES} entries, in ms"), figures, Target::AtMost(5.0 * figures[1]));
-    Ok(())
+    alternate(args.rounds, |side, round| invalidation_cpu_ms(&servers[side], round))
 }
 
 fn invalidation_cpu_ms(server: &Server, round: u32) -> Result<f64, Failure> {

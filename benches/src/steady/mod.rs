@@ -22,6 +22,7 @@ use rand::distr::{Alphanumeric, SampleString};
 use rand::rngs::SmallRng;
 
 use self::report::Report;
+use crate::measurements::{Measurements, Unit};
 use crate::redis_load::Server;
 use crate::resp::Sync;
 use crate::setup::Setup;
@@ -60,7 +61,7 @@ pub struct SteadyArgs {
 /// A part of the benchmark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Part {
-    /// The rate of writes to a full cache.
+    /// The rates of SET, GET and INCR on a full cache.
     Rate,
     /// What the eviction policy keeps.
     HitRatio,
@@ -109,6 +110,24 @@ pub fn run(setup: &Setup, args: &SteadyArgs) -> Result<(), Failure> {
     });
     println!("{}", report.table);
     result
+}
+
+/// Records the parts of `--only` for the report.
+pub(crate) fn record(setup: &Setup, args: &SteadyArgs, measurements: &mut Measurements) -> Result<(), Failure> {
+    for part in &args.only {
+        match part {
+            Part::Rate => {
+                for rate in writes::rates(setup, args)? {
+                    measurements.add_pair(&rate.label, Unit::PerSecond, "Redis", rate.rounds.rates());
+                    measurements.add_pair(&rate.label, Unit::CpuMicros, "Redis", rate.rounds.cpu_micros());
+                }
+            }
+            Part::Restart => measurements.add_pair("pause", Unit::Seconds, "Redis", restart::pauses(setup, args)?),
+            Part::Tag => measurements.add_pair("invalidation", Unit::CpuMillis, "Redis", applications::tag_cpu_ms(setup, args)?),
+            _ => return Err(format!("the report has no figures for {part:?}").into()),
+        }
+    }
+    Ok(())
 }
 
 /// A value that Redis' LZF does not shrink, and that `redis-benchmark` accepts as an argument.

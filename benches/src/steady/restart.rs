@@ -2,7 +2,6 @@
 //! Redis is stopped, and started from its append-only file.
 
 use std::net::SocketAddr;
-use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -12,11 +11,8 @@ use super::client::{Client, Database};
 use super::report::{Report, Target};
 use super::{SteadyArgs, TURNOVERS, noise};
 use crate::Failure;
-use crate::flood::Request;
-use crate::memory::load;
-use crate::process::Process;
 use crate::resp::{Redis, Sync};
-use crate::servers::sample::median;
+use crate::servers::sample::{alternate, medians};
 use crate::setup::Setup;
 use crate::single::DaemonSpec;
 
@@ -24,49 +20,45 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 pub(super) fn measure(setup: &Setup, args: &SteadyArgs, report: &mut Report) -> Result<(), Failure> {
-    let scratch = setup.scratch()?;
-    let pauses = [daemon_pause(setup, args, scratch.path())?, redis_pause(args, scratch.path())?];
+    let pauses = medians(pauses(setup, args)?);
     report.add(format!("pause in a restart with {} keys, in s", args.keys), pauses, Target::AtMost(1.0));
     Ok(())
 }
 
-fn fill(address: SocketAddr, process: &Process, keys: u64) -> Result<(), Failure> {
+fn fill(address: SocketAddr, keys: u64) -> Result<(), Failure> {
+    let mut client = Client::open(address, Database::Cache)?;
+    let value = noise(100);
     for _ in 0..TURNOVERS {
-        load(address, process, &Request::set("key:", noise(100).as_bytes()), keys)?;
+        client.run_all((0..keys).map(|number| redis::Cmd::set(format!("key:{number:010}"), &value)))?;
     }
-    Client::open(address, Database::Cache)?.query(redis::cmd("SET").arg("probe").arg(1))
+    client.query(redis::cmd("SET").arg("probe").arg(1))
 }
 
-fn daemon_pause(setup: &Setup, args: &SteadyArgs, dir: &Path) -> Result<f64, Failure> {
+/// The daemon's pauses and Redis', in seconds.
+pub(super) fn pauses(setup: &Setup, args: &SteadyArgs) -> Result<[Vec<f64>; 2], Failure> {
+    let scratch = setup.scratch()?;
+    let dir = scratch.path();
     let address = free_address();
     let spec = DaemonSpec::with(setup, dir, &format!("\n[redis]\nlisten = \"{address}\"\n"))?;
     let mut daemon = spec.take_over()?.daemon;
-    fill(address, &daemon, args.keys)?;
-    let mut pauses = Vec::new();
-    for _ in 0..args.rounds {
-        let restart = || {
+    fill(address, args.keys)?;
+    let mut redis = Redis::start(dir, Sync::EverySecond)?;
+    fill(redis.address, args.keys)?;
+    alternate(args.rounds, |side, _| match side {
+        0 => longest_pause(address, || {
             let next = spec.take_over()?.daemon;
             let has_ended = daemon.ended_within(RESTART_TIMEOUT);
             daemon = next;
             if has_ended { Ok(()) } else { Err("the old process has not exited".into()) }
-        };
-        pauses.push(longest_pause(address, restart)?);
-    }
-    Ok(median(pauses.into_iter()).unwrap_or_default())
-}
-
-fn redis_pause(args: &SteadyArgs, dir: &Path) -> Result<f64, Failure> {
-    let mut redis = Redis::start(dir, Sync::EverySecond)?;
-    fill(redis.address, &redis.process, args.keys)?;
-    let mut pauses = Vec::new();
-    for _ in 0..args.rounds {
-        let began = Instant::now();
-        redis.process.stop();
-        // It returns once the keys are loaded.
-        redis = Redis::start(dir, Sync::EverySecond)?;
-        pauses.push(began.elapsed().as_secs_f64());
-    }
-    Ok(median(pauses.into_iter()).unwrap_or_default())
+        }),
+        _ => {
+            let began = Instant::now();
+            redis.process.stop();
+            // It returns once the keys are loaded.
+            redis = Redis::start(dir, Sync::EverySecond)?;
+            Ok(began.elapsed().as_secs_f64())
+        }
+    })
 }
 
 /// Reads a key again and again while `restart` runs, and until the first read after it.

@@ -1,19 +1,23 @@
 //! Writes to a full cache.
 //!
 //! For the rate, nearly every key is new, so that each write evicts another. The daemon has its default memory. Without a disk,
-//! it has enough memory for the whole cache, and Redis has no append-only file.
+//! it has enough memory for the whole cache, and Redis has no append-only file. `GET` and `INCR` then use a tenth as many keys as the
+//! budget has values, so that they hit.
 //!
 //! For the disk traffic, the daemon's memory is the size of the cache, so that part of the values must go to disk. Keys are drawn from
 //! twice as many as the budget has values, so that writes both replace and evict. The figure is that of the fourth turnover.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
+use super::client::{Client, Database};
 use super::report::{Report, Target};
 use super::{MIB, SteadyArgs, TURNOVERS, cache_with, isochrone_cache, noise, redis_cache};
 use crate::Failure;
 use crate::process::{disk_bytes, file_traffic};
-use crate::redis_load::{Load, RANDOM, Server, compare};
+use crate::redis_load::{Load, RANDOM, Rounds, Server};
 use crate::resp::Sync;
+use crate::servers::sample::medians;
 use crate::setup::Setup;
 
 const DEFAULT_MEMORY_BYTES: u64 = 256 * MIB;
@@ -32,7 +36,26 @@ fn sets(server: &Server, value_bytes: u64, range: u64, pipeline: u64, requests: 
     Load { server, command: format!("SET key:{RANDOM} {}", noise(value_bytes)), range, pipeline, requests }
 }
 
+/// The rounds of one command on both servers.
+pub(super) struct Rate {
+    pub(super) label: String,
+    pub(super) rounds: Rounds,
+    /// The target for the daemon's rate divided by Redis'.
+    ratio_min: Option<f64>,
+}
+
 pub(super) fn rate(setup: &Setup, args: &SteadyArgs, report: &mut Report) -> Result<(), Failure> {
+    for Rate { label, rounds, ratio_min } in rates(setup, args)? {
+        let per_second = medians(rounds.rates());
+        let target = ratio_min.map_or(Target::None, |ratio| Target::AtLeast(ratio * per_second[1]));
+        report.add(format!("per second on a full cache of {} MiB: {label}", args.budget_mib), per_second, target);
+        report.add("the server's CPU time for each, in us", medians(rounds.cpu_micros()), Target::None);
+    }
+    Ok(())
+}
+
+pub(super) fn rates(setup: &Setup, args: &SteadyArgs) -> Result<Vec<Rate>, Failure> {
+    let mut rates = Vec::new();
     let budget = args.budget_mib * MIB;
     for has_disk in [true, false] {
         let scratch = setup.scratch()?;
@@ -45,17 +68,38 @@ pub(super) fn rate(setup: &Setup, args: &SteadyArgs, report: &mut Report) -> Res
         };
         let (setting, ratio_min) = if has_disk { ("", 1.0) } else { (" without a disk", 0.9) };
         let turnover = budget / RATE_VALUE_BYTES;
-        let loads =
-            |pipeline, requests| servers.each_ref().map(|server| sets(server, RATE_VALUE_BYTES, 1000 * turnover, pipeline, requests));
-        for load in loads(PIPELINE, TURNOVERS * turnover) {
-            load.run(dir)?;
+        for server in &servers {
+            sets(server, RATE_VALUE_BYTES, 1000 * turnover, PIPELINE, TURNOVERS * turnover).run(dir)?;
         }
-        for (pipeline, requests) in [(1, turnover), (PIPELINE, 2 * turnover)] {
-            let samples = compare(&loads(pipeline, requests), args.rounds, dir)?;
-            let label = format!("SETs of 1 KB per second into a full cache of {} MiB{setting}, pipeline {pipeline}", args.budget_mib);
-            report.add(label, samples.map(|sample| sample.per_second), Target::AtLeast(ratio_min * samples[1].per_second));
-            report.add("the server's CPU time for each, in us", samples.map(|sample| sample.cpu_micros), Target::None);
+        let mut measure = |name: &str, arguments: &str, range, ratio_min| -> Result<(), Failure> {
+            for (mode, pipeline, requests) in [("", 1, turnover), (", pipelined", PIPELINE, 2 * turnover)] {
+                let load = |server| Load { server, command: format!("{name} {arguments}"), range, pipeline, requests };
+                let rounds = Rounds::run(&servers.each_ref().map(load), args.rounds, dir)?;
+                rates.push(Rate { label: format!("{name}{setting}{mode}"), rounds, ratio_min });
+            }
+            Ok(())
+        };
+        measure("SET", &format!("key:{RANDOM} {}", noise(RATE_VALUE_BYTES)), 1000 * turnover, Some(ratio_min))?;
+        if has_disk {
+            let hot_keys = turnover / 10;
+            for server in &servers {
+                store_hot_keys(server, hot_keys, dir)?;
+            }
+            measure("GET", &format!("key:{RANDOM}"), hot_keys, None)?;
+            measure("INCR", &format!("counter:{RANDOM}"), hot_keys, None)?;
         }
+    }
+    Ok(rates)
+}
+
+/// Writes the first `count` keys, and checks that nearly all are cached. `redis-benchmark` would count a miss as a fast read.
+fn store_hot_keys(server: &Server, count: u64, dir: &Path) -> Result<(), Failure> {
+    sets(server, RATE_VALUE_BYTES, count, PIPELINE, 15 * count).run(dir)?;
+    let names: Vec<String> = (0..count).map(|number| format!("key:{number:012}")).collect();
+    let counts = Client::open(server.address, Database::Cache)?.query_all::<u64>(names.chunks(100).map(redis::Cmd::exists))?;
+    let cached: u64 = counts.iter().sum();
+    if cached < count * 99 / 100 {
+        return Err(format!("only {cached} of the {count} keys to read are cached").into());
     }
     Ok(())
 }

@@ -20,11 +20,12 @@ use isochrone_test_origin::free_address;
 
 pub(super) use self::requests::BROWSER_HEADERS;
 use self::scenario::{Scale, Scenario};
-use super::ProxyArgs;
 use super::origin::Origin;
-use super::proxies::{start_daemon, start_nginx};
+use super::proxies::{AMPLE_CACHE_MIB, start_daemon, start_nginx};
+use super::{ProxyArgs, product_name};
 use crate::Failure;
 use crate::http_client::HttpConnection;
+use crate::measurements::{Measurements, Unit};
 use crate::process::Process;
 use crate::servers::contender::{Contender, Load};
 use crate::servers::sample::{Figure, Sample, median, ratio};
@@ -96,6 +97,17 @@ pub(super) fn measure(setup: &Setup, args: &ProxyArgs) -> [Table; 2] {
     [figures, targets]
 }
 
+/// Records the CPU time of the selected scenarios.
+pub(super) fn record(setup: &Setup, args: &ProxyArgs, measurements: &mut Measurements) -> Result<(), Failure> {
+    for &scenario in &args.sites.scenario {
+        for series in measure_scenario(setup, scenario, args)? {
+            let cpu = series.rounds.iter().map(|round| round.figure(Figure::Cpu));
+            measurements.add(&format!("{scenario} site"), Unit::CpuMicros, &product_name(series.server), cpu);
+        }
+    }
+    Ok(())
+}
+
 fn measure_scenario(setup: &Setup, scenario: Scenario, args: &ProxyArgs) -> Result<Vec<Series>, Failure> {
     let scratch = setup.scratch()?;
     let origin = Origin::with_page(scratch.path(), config::origin(scenario))?;
@@ -132,7 +144,7 @@ fn start(setup: &Setup, dir: &Path, server: Server, site: (Scenario, Scale), ori
     let process = if server == Server::Isochrone {
         start_daemon(setup, dir, &config::node_settings(scenario, address), Some(&config::cluster_file(scenario, scale, upstream)))?
     } else {
-        start_nginx(dir, upstream, &config::nginx(scenario, scale, address), address)?
+        start_nginx(dir, upstream, &config::nginx(scenario, scale, address), address, AMPLE_CACHE_MIB)?
     };
     let pid = process.pid();
     Ok((process, Endpoint { pid, address }))
