@@ -49,18 +49,8 @@ pub(crate) fn value(write: impl FnOnce(&mut Vec<u8>)) -> HeaderValue {
 
 /// Writes a number in decimal digits.
 #[inline]
-pub fn put_decimal(out: &mut Vec<u8>, mut number: u64) {
-    let mut digits = [0; 20];
-    let mut at = digits.len();
-    loop {
-        at -= 1;
-        digits[at] = b'0' + (number % 10) as u8;
-        number /= 10;
-        if number == 0 {
-            break;
-        }
-    }
-    out.put_slice(&digits[at..]);
+pub fn put_decimal(out: &mut Vec<u8>, number: u64) {
+    out.put_slice(itoa::Buffer::new().format(number).as_bytes());
 }
 
 fn put_hex(out: &mut Vec<u8>, number: u128) {
@@ -112,7 +102,9 @@ impl HeaderSink for HeaderMap {
     }
 }
 
+// Inlined, so that constant names and values are copied without a call.
 impl HeaderSink for Vec<u8> {
+    #[inline(always)]
     fn add(&mut self, name: HeaderName, write: impl FnOnce(&mut Vec<u8>)) {
         self.put_slice(name.as_str().as_bytes());
         self.put_slice(b": ");
@@ -120,6 +112,7 @@ impl HeaderSink for Vec<u8> {
         self.put_slice(b"\r\n");
     }
 
+    #[inline(always)]
     fn add_fixed(&mut self, name: HeaderName, value: &'static str) {
         self.add(name, |out| out.put_slice(value.as_bytes()));
     }
