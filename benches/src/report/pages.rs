@@ -123,6 +123,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_manual_shows_what_the_samples_render() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let samples = Samples::load(&root.join(crate::report::SAMPLES)).expect("run `bench report`");
+        for (path, text) in render(&root, &samples, false).expect("complete samples and markers") {
+            assert!(read(&root.join(&path)).is_ok_and(|found| found == text), "{path} is outdated: run `bench report --render`");
+        }
+    }
+
+    #[test]
     fn ratios_are_taken_within_rounds_and_only_losses_are_bold() {
         let row = |unit| {
             let mut measurements = Measurements::default();

@@ -24,7 +24,7 @@ const REMOTE_REPORT_EXPIRES: Duration = Duration::from_secs(6);
 const REPORT_AGAIN: Duration = Duration::from_millis(500);
 const REPORT_REPETITIONS: u8 = 3;
 
-/// For this long after its start, a daemon assumes that the members of its region are alive, and so does not act as a publisher for nothing.
+/// For this long after its start, a daemon assumes that the members of its region are alive, and leaves publishing to them.
 const STARTUP_GRACE: Duration = Duration::from_secs(3);
 
 impl SwimMembership {

@@ -22,8 +22,8 @@ const UNLINKED_DOUBTFUL: Duration = Duration::from_secs(2);
 /// A region is silent after this long without a link to it.
 const UNLINKED_SILENT: Duration = Duration::from_secs(4);
 
-/// For this long, a new publisher adopts the other publishers' verdicts on the regions to which it has no link. Its own clock for them has only
-/// just started, and a region appears reachable if any publisher says so.
+/// For this long, a new publisher adopts the other publishers' verdicts on the regions to which it has no link. Its own clock for them
+/// has only just started, and a region appears reachable if any publisher says so.
 const INHERIT_FOR: Duration = Duration::from_secs(8);
 
 /// A region's reachability. Greater is better.
