@@ -1,7 +1,7 @@
 //! `report`: all figures of the manual, from one run of one build.
 //!
 //! ```text
-//!   each section ──> a benchmark's `record` ──> benches/samples.json ──> docs/performance.md, README.md, docs/images/performance-*.svg
+//!   each section ──> a benchmark's `record` ──> benches/samples.json ──> docs/performance.md, README.md, docs/images/*-performance.svg
 //! ```
 //!
 //! The samples are saved after each section. A section that fails does not stop the others, but the pages are only written when all

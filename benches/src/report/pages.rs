@@ -39,7 +39,7 @@ pub(super) fn render(root: &Path, samples: &Samples, is_short: bool) -> Result<V
         let measurements = samples.complete(section, is_short)?;
         let mut block = table(measurements);
         if let Some((name, unit, title)) = PLOTS.iter().find(|(name, ..)| *name == section.name) {
-            let path = format!("images/performance-{name}.svg");
+            let path = format!("images/{name}-performance.svg");
             files.push((format!("docs/{path}"), plot::svg(title, measurements.0.iter().filter(|one| one.unit == *unit))));
             block = format!("![{title}]({path})\n\n{block}");
         }
