@@ -24,7 +24,7 @@
 //! - **U8** The journal is written in the same commit as the vector, so a restarted daemon can still name the purges that it reports.
 //!
 //! Heartbeats and pushes go through the *relays* of each region, and the *voters* stand for all caches. By default every cache is both
-//! ([`topology`]).
+//! (see `topology`).
 //!
 //! - **U9** A cache gets its lease from a majority of the voters, or from one cache, for no longer than that cache's own.
 //! - **U10** A purge is settled only when a majority of the voters also have it on disk.
