@@ -74,7 +74,10 @@ impl SwimMembership {
 
     /// Handles a repair request: sends the records that this node's digest covers, for the regions whose digest is not among the `known`.
     pub(crate) fn repair(&mut self, from: NodeId, known: Vec<(u32, u32)>) {
-        let Some(contact) = self.contacts.get(&from).filter(|_| self.is_publisher && !self.has_left) else { return };
+        if !self.is_publisher || self.has_left {
+            return;
+        }
+        let Some(contact) = self.contacts.get(&from) else { return };
         let records: Vec<MemberRecord> = if contact.region == *self.own_region() {
             let known: BTreeMap<u32, u32> = known.into_iter().collect();
             let differing = self.directory.digests().filter(|(region, digest)| known.get(&region_hash(region)).unwrap_or(&0) != digest);
