@@ -184,7 +184,8 @@ pub(crate) fn record(setup: &Setup, args: IdleArgs, rounds: u32, measurements: &
 /// # Errors
 /// When the cluster does not start or settle.
 pub fn run(setup: &Setup, args: IdleArgs) -> Result<(), Failure> {
-    let (scratch, mesh) = (setup.scratch()?, if args.full_mesh { "full" } else { "sparse" });
+    let scratch = setup.scratch()?;
+    let mesh = if args.full_mesh { "full" } else { "sparse" };
     let (daemons, mut processes) = start_cluster(setup, scratch.path(), args)?;
     let mut table = Table::of_targets(format!("{} idle daemons in {} regions, {mesh} mesh", args.daemons, args.regions));
     let (failed_first, _) = exercise(&daemons, "first")?;

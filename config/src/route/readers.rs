@@ -40,6 +40,9 @@ pub(super) fn esi_mode(table: &Row, name: &str) -> Option<EsiMode> {
 /// The headers that `security_headers` stands for.
 pub(super) fn security_headers(table: &Row, name: &str) -> Option<Arc<BTreeMap<String, String>>> {
     let row = table.table(name)?;
+    if row.boolean("on") == Some(false) {
+        return Some(Arc::default());
+    }
     let subdomains = if row.boolean("hsts_subdomains") == Some(true) { "; includeSubDomains" } else { "" };
     let headers = [
         ("strict-transport-security", row.time("hsts").map(|time| format!("max-age={}{subdomains}", time.as_secs()))),
@@ -48,8 +51,7 @@ pub(super) fn security_headers(table: &Row, name: &str) -> Option<Arc<BTreeMap<S
         ("referrer-policy", row.string("referrer_policy")),
         ("content-security-policy", row.string("content_security_policy")),
     ];
-    let headers = headers.into_iter().filter(|_| row.boolean("on") != Some(false));
-    Some(Arc::new(headers.filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()))
+    Some(Arc::new(headers.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()))
 }
 
 pub(super) fn rate_limit(table: &Row, name: &str) -> Option<RateLimitSpec> {

@@ -338,7 +338,6 @@ impl Peer {
     /// The identity files; `None` for a daemon that stays a cluster of one.
     #[must_use]
     pub fn identity(&self) -> Option<IdentityFiles> {
-        let (ca, cert, key) = (self.ca.clone()?, self.cert.clone()?, self.key.clone()?);
-        Some(IdentityFiles { ca, cert, key })
+        Some(IdentityFiles { ca: self.ca.clone()?, cert: self.cert.clone()?, key: self.key.clone()? })
     }
 }

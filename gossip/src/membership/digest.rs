@@ -45,7 +45,11 @@ impl SwimMembership {
 
     /// Handles a publisher's digest, and starts a repair if it differs from this node's.
     pub(crate) fn digest(&mut self, now: Duration, from: NodeId, theirs: u32) {
-        let Some(region) = self.contacts.get(&from).map(|contact| contact.region.clone()).filter(|_| !self.has_left) else { return };
+        if self.has_left {
+            return;
+        }
+        let Some(contact) = self.contacts.get(&from) else { return };
+        let region = contact.region.clone();
         let is_local = region == *self.own_region();
         let ours = if is_local { self.digest_of_other_regions() } else { self.directory.digest(&region) };
         if ours == theirs {
@@ -58,7 +62,8 @@ impl SwimMembership {
         } else if repair.attempts >= QUICK_REPAIRS && now < repair.at + SLOW_REPAIR_EVERY {
             return;
         }
-        (repair.attempts, repair.at) = (repair.attempts.saturating_add(1), now);
+        repair.attempts = repair.attempts.saturating_add(1);
+        repair.at = now;
         let is_repeated = repair.attempts > 1;
         let known = self.directory.digests().filter(|(known, _)| if is_local { **known != region } else { **known == region });
         let known = known.map(|(region, digest)| (region_hash(region), digest));

@@ -246,7 +246,8 @@ fn m5_a_member_that_missed_an_earlier_refutation_gets_it_directly() {
 
 #[test]
 fn m5_a_member_that_has_refuted_a_suspicion_is_not_told_that_it_is_down() {
-    let (timing, mut health) = (PoolTiming::of(&MeshTuning::FULL, None), LocalHealth::default());
+    let timing = PoolTiming::of(&MeshTuning::FULL, None);
+    let mut health = LocalHealth::default();
     let mut pool = unresponsive_pool(1, &mut health);
     run(&mut pool, timing.probe_period * 2, &mut health);
     assert_eq!(pool.suspects(), [(identity(1), 0)]);

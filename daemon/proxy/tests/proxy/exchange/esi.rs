@@ -144,7 +144,8 @@ async fn an_uncached_and_compressed_template_is_assembled_and_compressed_again()
         Reply::page(gzip.finish().unwrap()).header("Content-Type", "text/html; charset=UTF-8").header("Content-Encoding", "gzip")
     });
     for method in ["GET", "POST"] {
-        let (page, mut text) = (site.fetch(method, "/", "accept-encoding: br, gzip").await, String::new());
+        let page = site.fetch(method, "/", "accept-encoding: br, gzip").await;
+        let mut text = String::new();
         flate2::read::GzDecoder::new(&page.whole().body[..]).read_to_string(&mut text).unwrap();
         assert_eq!(text, format!("a{}b", "ok".repeat(1000)));
     }
