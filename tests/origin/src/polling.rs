@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 /// The default timeout. It is generous even for a busy machine.
 pub const SOON: Duration = Duration::from_secs(40);
 const INTERVAL: Duration = Duration::from_millis(10);
+const INTERVAL_MAX: Duration = Duration::from_millis(250);
 
 /// Polls until `holds` returns true, for at most [`SOON`].
 #[track_caller]
@@ -19,9 +20,14 @@ pub fn until(what: &(impl Display + ?Sized), holds: impl FnMut() -> bool) {
 #[track_caller]
 pub fn until_within(what: &(impl Display + ?Sized), timeout: Duration, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
-    while !holds() {
+    loop {
+        let checked_at = Instant::now();
+        if holds() {
+            return;
+        }
         assert!(began.elapsed() < timeout, "timed out after {timeout:?} waiting until: {what}");
-        std::thread::sleep(INTERVAL);
+        // An expensive check must not starve the daemon that it waits for.
+        std::thread::sleep((2 * checked_at.elapsed()).clamp(INTERVAL, INTERVAL_MAX));
     }
 }
 

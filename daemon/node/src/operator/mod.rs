@@ -155,12 +155,13 @@ impl AdminService {
 
     pub(crate) fn placement_value(&self) -> serde_json::Value {
         let view = self.local.view.load_full();
-        let mut shares: BTreeMap<String, u64> = BTreeMap::new();
+        let mut counts = BTreeMap::new();
         for slot in Slot::all() {
             for node in view.placement.eventual.read_set(slot) {
-                *shares.entry(node.to_string()).or_default() += 1;
+                *counts.entry(node).or_default() += 1;
             }
         }
+        let shares: BTreeMap<String, u64> = counts.into_iter().map(|(node, count)| (node.to_string(), count)).collect();
         let summary = self.placement_summary();
         json!({
             "slots": isochrone_ident::SLOTS,

@@ -1,5 +1,7 @@
 //! Status and placement reports of the strong path, for operators.
 
+use std::collections::BTreeMap;
+
 use isochrone_command::admin::{KeyPlacement, StrongMoves, StrongPlacement, StrongReport};
 use isochrone_council::Role;
 use isochrone_ident::{Key, Namespace, Slot, lock};
@@ -16,13 +18,17 @@ impl QuorumEngine {
     /// Counts the slots by phase, by replica and by owner.
     fn placement(&self) -> StrongPlacement {
         let mut placement = StrongPlacement::default();
+        let mut owners = BTreeMap::new();
+        let mut replicas = BTreeMap::new();
         for configuration in self.configurations.load().iter() {
             *placement.phases.entry(configuration.phase.0).or_default() += 1;
-            *placement.owned_by.entry(self.owner(configuration).to_string()).or_default() += 1;
+            *owners.entry(self.owner(configuration)).or_default() += 1;
             for member in configuration.members() {
-                *placement.slots_by_node.entry(member.node.to_string()).or_default() += 1;
+                *replicas.entry(member.node).or_default() += 1;
             }
         }
+        placement.owned_by = owners.into_iter().map(|(node, count)| (node.to_string(), count)).collect();
+        placement.slots_by_node = replicas.into_iter().map(|(node, count)| (node.to_string(), count)).collect();
         placement
     }
 }
