@@ -250,7 +250,10 @@ impl<'a> Batch<'a> {
 
     /// Applies `effect`. Before an effect on an element, the command must have checked the key's type.
     pub(crate) fn write(&mut self, key: &[u8], effect: Effect) -> Result<()> {
-        self.get(key)?;
+        let is_redundant = self.get(key)?.is_some_and(|entry| effect.is_redundant(&entry.value));
+        if is_redundant && self.keyspace.is_strong(key) {
+            return Ok(());
+        }
         let can_grow = effect.can_grow();
         self.record(key, effect)?;
         match self.keyspace.entry(key)? {

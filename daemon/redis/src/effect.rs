@@ -52,7 +52,7 @@ pub enum Effect {
         /// Its new value.
         result: Bytes,
     },
-    /// Adds a member to a set. It is recorded even if the member exists, because it wins over a concurrent removal.
+    /// Adds a member to a set. For an eventual key it is recorded even if the member exists, because it wins over a concurrent removal.
     AddMember(Bytes),
     /// Adds a member to a sorted set, or replaces its score.
     SetScore {
@@ -171,6 +171,17 @@ impl Effect {
             | Self::Remove(name)
             | Self::SetScore { member: name, .. }
             | Self::IncrementScore { member: name, .. } => name.len(),
+        }
+    }
+
+    /// Whether `value` already has this member or score. Redis does not count that as a write, unlike setting an equal string or field.
+    pub(crate) fn is_redundant(&self, value: &Value) -> bool {
+        match (self, value) {
+            (Self::AddMember(member), Value::Set(set)) => set.contains(member),
+            (Self::SetScore { member, score } | Self::IncrementScore { member, result: score, .. }, Value::SortedSet(set)) => {
+                set.score(member) == Some(*score)
+            }
+            _ => false,
         }
     }
 

@@ -31,6 +31,12 @@ pub trait Keyspace {
         self.entry(key)
     }
 
+    /// Whether all writes of a key are ordered, so that none has to win over a concurrent one.
+    #[doc(hidden)]
+    fn is_strong(&self, _key: &[u8]) -> bool {
+        false
+    }
+
     /// Why a key may not hold a list or be waited for, if that is so.
     #[doc(hidden)]
     fn list_refusal(&self, _key: &[u8]) -> Option<&'static str> {

@@ -355,8 +355,12 @@ impl Keyspace for BatchKeys<'_> {
         self.use_entry(key, true)
     }
 
+    fn is_strong(&self, key: &[u8]) -> bool {
+        self.router.view.is_strong(self.router.database.namespace_of(key))
+    }
+
     fn list_refusal(&self, key: &[u8]) -> Option<&'static str> {
-        if !self.router.view.is_strong(self.router.database.namespace_of(key)) {
+        if !self.is_strong(key) {
             Some(
                 "lists and blocking pops need a strong key. Select a strong database, or add a pattern for the key to `strong_keys` of its \
                  [[redis_database]] in the cluster file",

@@ -10,13 +10,14 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use crate::pair::{Pair, assert_same};
+use crate::pair::{Pair, assert_same, name_of};
 use crate::redis::{Connection, REPLY_TIMEOUT, Redis};
 use crate::support::{Words, words};
 use crate::{PROTOCOLS, compare_generated, seeds};
 
 /// An evictable, a durable and a strong namespace.
-const DATABASES: [u8; 3] = [0, 1, 2];
+const DATABASES: [u8; 3] = [0, 1, STRONG_DATABASE];
+const STRONG_DATABASE: u8 = 2;
 
 /// Commands that depend on the state of their connection, and some that change keys. Each has exactly one reply.
 const SESSION_COMMANDS: &str = "
@@ -67,7 +68,7 @@ fn compare_databases(cluster: &Cluster, steps: usize) {
         let protocol = PROTOCOLS[seed as usize % 2];
         let mut pair = Pair::new(protocol);
         pair.daemon = Some(cluster.connect(database, protocol));
-        pair.is_strong = database == 2;
+        pair.is_strong = database == STRONG_DATABASE;
         println!("database {database}");
         assert!(compare_generated(&mut pair, seed * 3 + u64::from(database), steps).len() > 70);
     }
@@ -83,18 +84,56 @@ fn a_daemon_whose_keys_are_in_several_regions_gives_the_same_replies() {
     compare_databases(&Cluster::start(5), 400);
 }
 
+/// A command after which `command` changes its keys. In an eventual database, `SADD` and `DEL` are writes even if they change nothing,
+/// because another region may hold a different value. They then abort a `WATCH`, which they do not in Redis.
+fn preparation(command: &Words) -> Option<Words> {
+    match name_of(command).as_str() {
+        "sadd" => Some(words("srem b x")),
+        "del" => Some(words("mset a 1 b 1")),
+        _ => None,
+    }
+}
+
 #[test]
 fn pipelines_and_transactions_of_two_connections_get_the_same_replies() {
-    let (cluster, commands) = (Cluster::start(3), SESSION_COMMANDS.split(';').map(|line| words(line.trim())).collect::<Vec<_>>());
+    let cluster = Cluster::start(3);
+    let commands: Vec<_> = SESSION_COMMANDS.split(';').map(|line| words(line.trim())).collect();
     for (seed, database) in seeds().flat_map(|seed| DATABASES.map(|database| (seed, database))) {
         let (redis, protocol, mut random) = (Redis::start(), PROTOCOLS[seed as usize % 2], StdRng::seed_from_u64(seed));
         let mut clients = [(); 2].map(|()| (cluster.connect(database, protocol), redis.connect(protocol)));
         for step in 0..600 {
             let (ours, theirs) = &mut clients[random.random_range(0..2)];
-            let pipeline: Vec<Words> = (0..random.random_range(1..6)).filter_map(|_| commands.choose(&mut random).cloned()).collect();
+            let mut pipeline = Vec::new();
+            for _ in 0..random.random_range(1..6) {
+                let command = commands.choose(&mut random).expect("a command");
+                if database != STRONG_DATABASE {
+                    pipeline.extend(preparation(command));
+                }
+                pipeline.push(command.clone());
+            }
             let context = format!("seed {seed}, database {database}, step {step}:");
             assert_same(&context, &pipeline, ours.pipeline(&pipeline), &theirs.pipeline(&pipeline));
         }
+    }
+}
+
+#[test]
+fn a_command_that_leaves_a_strong_key_as_it_was_aborts_a_watch_only_if_it_does_in_redis() {
+    let commands = "
+        sadd set a; sadd set a b; srem set b; smove other set a; spop set 0; zadd sorted 1 a; zadd sorted 2 a; zincrby sorted 0 a;
+        zadd sorted nx 2 a; zrem sorted b; zremrangebyscore sorted 5 6; hset hash a 1; hsetnx hash a 2; hdel hash b; hincrby hash a 0;
+        set text 1; setnx text 2; incrby text 0; persist text; getex text; rename text text; lrem list 0 b; lset list 0 a; lpop list 0;
+        linsert list before b c; del missing; getdel missing; expire missing 9; sinterstore missing missing";
+    let setup = "
+        del set sorted hash list; sadd set a; sadd other a; zadd sorted 1 a; hset hash a 1; set text 1; rpush list a;
+        watch set sorted hash text list missing";
+    let cluster = Cluster::start(1);
+    let redis = Redis::start();
+    let mut ours = cluster.connect(STRONG_DATABASE, Protocol::Resp3);
+    let mut theirs = redis.connect(Protocol::Resp3);
+    for command in commands.split(';') {
+        let pipeline: Vec<_> = setup.split(';').chain([command, "multi", "ping", "exec"]).map(|line| words(line.trim())).collect();
+        assert_same(command, &pipeline, ours.pipeline(&pipeline), &theirs.pipeline(&pipeline));
     }
 }
 
