@@ -1,24 +1,7 @@
 //! Suggests a known key for a misspelled one.
 
-/// Edit distance that counts an insertion, a deletion, a replacement and a swap of neighbours as one each (optimal string
-/// alignment: Boytsov 2011, "Indexing methods for approximate dictionary searching", section 2.2).
-fn distance(a: &str, b: &str) -> usize {
-    let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
-    let mut before_last: Vec<usize> = Vec::new();
-    let mut last: Vec<usize> = (0..=b.len()).collect();
-    for i in 0..a.len() {
-        let mut row = vec![i + 1];
-        for j in 0..b.len() {
-            let mut best = (last[j] + usize::from(a[i] != b[j])).min(last[j + 1] + 1).min(row[j] + 1);
-            if i > 0 && j > 0 && a[i] == b[j - 1] && a[i - 1] == b[j] {
-                best = best.min(before_last[j - 1] + 1);
-            }
-            row.push(best);
-        }
-        before_last = std::mem::replace(&mut last, row);
-    }
-    last[b.len()]
-}
+// It counts an insertion, a deletion, a replacement and a swap of neighbours as one edit each.
+use strsim::osa_distance as distance;
 
 fn split(path: &str) -> (&str, &str) {
     path.rsplit_once('.').unwrap_or(("", path))
