@@ -97,10 +97,10 @@
 //! `tests/quorum/procedures` runs locks, transactions and sagas over atomic registers, with drifting clocks and daemons that crash at any
 //! step. It looks for dependency cycles among transactions, two simultaneous lock holders, and saga steps that ran twice.
 //!
-//! To run more than the default 20,000 seeds:
+//! To run more than the default 2,000 seeds:
 //!
 //! ```text
-//! ISOCHRONE_QUORUM_SEEDS=20000..5000000 cargo test --release -p isochrone-quorum random_histories
+//! SEEDS=2000..5000000 cargo test --release -p isochrone-quorum random_histories
 //! ```
 
 mod acceptor;

@@ -20,7 +20,7 @@ use serde::de::DeserializeOwned;
 
 use layout::LayoutText;
 pub use recording::{RecordedStream, StreamKind, read_packed, recorded, releases, releases_dir, write_packed};
-pub use seeds::assert_caught;
+pub use seeds::{assert_caught, seeds};
 
 /// With this variable set, layouts are written instead of compared.
 const REWRITE: &str = "REWRITE_LAYOUTS";

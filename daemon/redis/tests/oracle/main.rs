@@ -23,11 +23,9 @@ use crate::support::{Words, eval, words};
 
 const PROTOCOLS: [Protocol; 2] = [Protocol::Resp2, Protocol::Resp3];
 
-#[expect(clippy::disallowed_methods, reason = "selects a longer run")]
+/// Even seeds use RESP2, and odd ones RESP3.
 fn seeds() -> Range<u64> {
-    let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse().expect("a number"));
-    let first = setting("ORACLE_FIRST_SEED", 0);
-    first..first + setting("ORACLE_SEEDS", 2)
+    isochrone_pins::seeds(2, 20)
 }
 
 /// Whether the two are meant to differ on `command`.
@@ -97,8 +95,8 @@ fn compare_generated(pair: &mut Pair, seed: u64, steps: usize) -> BTreeSet<Strin
 
 #[test]
 fn generated_commands_get_the_same_replies_alone_in_transactions_and_in_scripts() {
-    let compare = |seed| compare_generated(&mut Pair::new(PROTOCOLS[seed as usize % 2]), seed, 30_000);
-    let succeeded: BTreeSet<String> = seeds().flat_map(compare).collect();
+    let compare = |seed| compare_generated(&mut Pair::new(PROTOCOLS[seed as usize % 2]), seed, 10_000);
+    let succeeded: BTreeSet<String> = isochrone_pins::seeds(2, 60).flat_map(compare).collect();
     let untested = Command::all().iter().map(Command::name).filter(|name| !succeeded.contains(*name));
     assert_eq!(untested.collect::<Vec<_>>(), ["eval", "eval_ro", "evalsha", "evalsha_ro", "memory", "script"], "other tests cover these");
 }

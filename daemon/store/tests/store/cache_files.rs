@@ -60,8 +60,9 @@ async fn churn(world: &World, store: &Store, random: &mut StdRng, hlc: &mut u64,
 
 #[test]
 fn c1_after_a_power_loss_a_key_has_its_synced_value_or_a_later_one_or_none() {
+    let seeds = isochrone_pins::seeds(8, 40);
     let mut survivors = 0;
-    for seed in 0..40 {
+    for seed in seeds.clone() {
         run_paused(async {
             let world = World::default();
             let mut random = StdRng::seed_from_u64(seed);
@@ -82,7 +83,7 @@ fn c1_after_a_power_loss_a_key_has_its_synced_value_or_a_later_one_or_none() {
             }
         });
     }
-    assert!(survivors > 10_000, "{survivors}");
+    assert!(survivors > 250 * seeds.count(), "{survivors}");
 }
 
 /// The data fits in the budget, so nothing is evicted, and only compaction frees files.

@@ -133,8 +133,10 @@ impl Case {
 
 #[test]
 fn e11_all_reads_match_a_model_whether_values_are_dirty_or_on_disk() {
-    let (mut lost, mut in_memory) = (0, 0);
-    for seed in 0..20 {
+    let seeds = isochrone_pins::seeds(6, 20);
+    let mut lost = 0;
+    let mut in_memory = 0;
+    for seed in seeds.clone() {
         run_paused(async {
             let mut case = Case { world: World::default(), random: StdRng::seed_from_u64(seed), hlc: 0, model: Model::new(), in_memory: 0 };
             for life in 0..4 {
@@ -165,7 +167,8 @@ fn e11_all_reads_match_a_model_whether_values_are_dirty_or_on_disk() {
             in_memory += case.in_memory;
         });
     }
-    assert!(in_memory > 3_000 && lost > 30, "{in_memory} values were written directly, and crashes lost {lost}");
+    let runs = seeds.count();
+    assert!(in_memory > 150 * runs as u64 && lost > runs * 3 / 2, "{in_memory} values were written directly, and crashes lost {lost}");
 }
 
 #[test]

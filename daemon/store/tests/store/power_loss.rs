@@ -10,7 +10,6 @@ use isochrone_store::{Durability, Medium, Placed, Store, StoreOptions, WriteSet}
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-const CASES: u64 = 200;
 const KEYS: u64 = 24;
 
 /// What the test knows of one write set.
@@ -148,7 +147,7 @@ async fn run_case(seed: u64) {
 
 #[test]
 fn e5_acknowledged_writes_survive_and_sets_are_atomic() {
-    for seed in 0..CASES {
+    for seed in isochrone_pins::seeds(100, 400) {
         run(run_case(seed));
     }
 }

@@ -10,7 +10,6 @@ use isochrone_store::{StrongOptions, StrongStore};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-const CASES: u64 = 100;
 const KEYS: u64 = 16;
 
 type Held = (BTreeMap<Slot, SlotState>, BTreeMap<KeyName, KeyState>);
@@ -119,7 +118,7 @@ async fn run_case(seed: u64) {
 
 #[test]
 fn q3_synced_rows_survive_and_the_state_is_a_prefix_of_the_writes() {
-    for seed in 0..CASES {
+    for seed in isochrone_pins::seeds(50, 200) {
         run(run_case(seed));
     }
 }

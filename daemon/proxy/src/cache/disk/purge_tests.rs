@@ -219,7 +219,7 @@ async fn run_at_random(seed: u64, has_faults: bool) {
 
 #[tokio::test]
 async fn no_fault_brings_back_a_purged_entry_and_without_faults_none_is_lost() {
-    for seed in 0..std::env::var("SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(12) {
+    for seed in isochrone_pins::seeds(12, 60) {
         run_at_random(seed, seed % 4 != 0).await;
     }
 }

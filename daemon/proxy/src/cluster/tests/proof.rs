@@ -5,7 +5,7 @@
 //! - After healing, no daemon is isolated, and every acknowledged purge is in effect, settled or not.
 //! - Each cache then holds exactly the entries that a linear scan over URLs and tags would leave.
 //!
-//! A longer run: `SEEDS=2000 cargo test -p isochrone-proxy --lib cluster::tests::proof`.
+//! A longer run: `SEEDS=0..2000 cargo test -p isochrone-proxy --lib cluster::tests::proof`.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -254,14 +254,17 @@ async fn simulate(seed: u64, is_sparse: bool) -> (Vec<String>, u64) {
 
 #[test]
 fn no_fault_makes_a_daemon_silently_serve_a_purged_entry() {
-    let (seeds, mut checked) = (std::env::var("SEEDS").map_or(3_u64, |seeds| seeds.parse().unwrap()), 0);
-    for (seed, is_sparse) in (0..seeds).map(|seed| (seed, false)).chain((0..seeds.div_ceil(4)).map(|seed| (seed, true))) {
+    let seeds = isochrone_pins::seeds(2, 10);
+    let runs = seeds.end - seeds.start;
+    let mut checked = 0;
+    let sparse = seeds.start..seeds.start + runs.div_ceil(4);
+    for (seed, is_sparse) in seeds.map(|seed| (seed, false)).chain(sparse.map(|seed| (seed, true))) {
         let (violations, more) = run(seed, is_sparse);
         assert!(violations.is_empty(), "seed {seed}, sparse {is_sparse}: {violations:#?}");
         checked += more;
     }
-    println!("{checked} responses in {seeds} runs, and a quarter as many with a sparse mesh, were checked against a purge");
-    assert!(checked > 200 * seeds);
+    println!("{checked} responses in {runs} runs, and a quarter as many with a sparse mesh, were checked against a purge");
+    assert!(checked > 200 * runs);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! I8 over generated configurations. `ACCESS_SEEDS=5000` runs more of them.
+//! I8 over generated configurations. `SEEDS=0..5000` runs more of them.
 //!
 //! - Adding a setting that is not about access admits no client that was refused.
 //! - No spelling gets a guest a page that is refused under its plain name, whichever way the origin reads paths.
@@ -123,9 +123,9 @@ fn first_violation(seeds: std::ops::Range<u64>) -> Option<String> {
 
 #[test]
 fn i8_access_holds_in_generated_configurations() {
-    let seeds = std::env::var("ACCESS_SEEDS").map_or(40, |count| count.parse().expect("a number of seeds"));
+    let seeds = isochrone_pins::seeds(20, 2_000);
     // In seed 228, a redirect gave a shadowed rule with `access = "off"` its turn.
-    if let Some(violation) = first_violation(0..seeds).or_else(|| first_violation(228..229)) {
+    if let Some(violation) = first_violation(seeds).or_else(|| first_violation(228..229)) {
         panic!("{violation}");
     }
 }

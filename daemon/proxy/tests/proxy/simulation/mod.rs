@@ -3,6 +3,7 @@
 mod regressions;
 mod workload;
 
+use std::ops::Range;
 use std::thread;
 
 use workload::{EXACT, Plan, again, run};
@@ -17,8 +18,8 @@ fn check(seed: u64) -> Result<(), String> {
 }
 
 /// Runs many seeds on two threads. Each run is single-threaded.
-fn check_all(first: u64, count: u64) {
-    let half = |from: u64| (first + from..first + count).step_by(2).filter_map(|seed| check(seed).err()).collect::<Vec<_>>();
+fn check_all(seeds: &Range<u64>) {
+    let half = |first: usize| seeds.clone().skip(first).step_by(2).filter_map(|seed| check(seed).err()).collect::<Vec<_>>();
     let failures = thread::scope(|scope| {
         let other = scope.spawn(|| half(1));
         [half(0), other.join().expect("a run does not panic")].concat()
@@ -28,7 +29,7 @@ fn check_all(first: u64, count: u64) {
 
 #[test]
 fn under_any_fault_clients_get_a_correct_response_or_an_error() {
-    check_all(1, 100);
+    check_all(&isochrone_pins::seeds(20, 200));
 }
 
 #[test]

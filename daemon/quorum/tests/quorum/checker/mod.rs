@@ -6,7 +6,7 @@
 //! It checks that each key's history is linearizable, that revisions and fences only grow, that a write reported as not applied (503) is
 //! never applied, and that every operation completes after the faults stop.
 //!
-//! To run other seeds: `ISOCHRONE_QUORUM_SEEDS=0..5000000 cargo test --release -p isochrone-quorum random_histories`.
+//! To run other seeds: `SEEDS=0..5000000 cargo test --release -p isochrone-quorum random_histories`.
 
 mod clients;
 mod directed;
@@ -23,8 +23,6 @@ use std::sync::Mutex;
 
 use isochrone_quorum::Mutation;
 use world::{Report, World};
-
-const SEEDS: Range<u64> = 0..2_000;
 
 /// Runs simulations on all cores. Returns the first failing seed with its error, and the total statistics.
 #[allow(clippy::disallowed_methods)] // The checker uses all cores, but each simulation is single-threaded.
@@ -50,18 +48,11 @@ fn first_failure(seeds: Range<u64>) -> (Option<(u64, String)>, Report) {
     found.into_inner().expect("no thread panics with it")
 }
 
-#[allow(clippy::disallowed_methods)] // The seed range is the only input from the environment.
-fn seeds() -> Range<u64> {
-    let Ok(text) = std::env::var("ISOCHRONE_QUORUM_SEEDS") else { return SEEDS };
-    let (from, to) = text.split_once("..").expect("ISOCHRONE_QUORUM_SEEDS=<from>..<to>");
-    from.parse().expect("a number")..to.parse().expect("a number")
-}
-
 #[test]
 fn random_histories_are_linearizable() {
-    let (failure, report) = first_failure(seeds());
+    let (failure, report) = first_failure(isochrone_pins::seeds(2_000, 20_000));
     if let Some((seed, error)) = failure {
-        panic!("ISOCHRONE_QUORUM_SEEDS={seed}..{} cargo test -p isochrone-quorum random_histories\n{error}", seed + 1);
+        panic!("SEEDS={seed}..{} cargo test -p isochrone-quorum random_histories\n{error}", seed + 1);
     }
     assert!(report.operations > 0, "nothing was tested: {report:?}");
 }

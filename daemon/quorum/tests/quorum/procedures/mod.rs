@@ -7,7 +7,7 @@
 //!   history of client operations and results ─────────────────────────┴──> check
 //! ```
 //!
-//! To run other seeds: `ISOCHRONE_PROCEDURE_SEEDS=0..1000000 cargo test --release -p isochrone-quorum procedures::`.
+//! To run other seeds: `SEEDS=0..1000000 cargo test --release -p isochrone-quorum procedures::`.
 
 mod directed;
 mod history;
@@ -23,13 +23,8 @@ use isochrone_quorum::Mutation;
 use locks::LockWorkload;
 use transactions::TransactionWorkload;
 
-const SEEDS: Range<u64> = 0..400;
-
-#[allow(clippy::disallowed_methods)] // The seed range is the only input from the environment.
 fn seeds() -> Range<u64> {
-    let Ok(text) = std::env::var("ISOCHRONE_PROCEDURE_SEEDS") else { return SEEDS };
-    let (from, to) = text.split_once("..").expect("ISOCHRONE_PROCEDURE_SEEDS=<from>..<to>");
-    from.parse().expect("a number")..to.parse().expect("a number")
+    isochrone_pins::seeds(400, 4_000)
 }
 
 /// Runs simulations on all cores. Returns the total number of operations, or the first failing seed with its error.
@@ -61,7 +56,7 @@ fn transactions_are_serializable() {
     match first_failure(seeds(), |seed| TransactionWorkload::new(seed, None).run()) {
         Ok(operations) => assert!(operations > 0, "nothing was tested"),
         Err((seed, error)) => {
-            panic!("ISOCHRONE_PROCEDURE_SEEDS={seed}..{} cargo test -p isochrone-quorum transactions_are_serializable\n{error}", seed + 1)
+            panic!("SEEDS={seed}..{} cargo test -p isochrone-quorum transactions_are_serializable\n{error}", seed + 1)
         }
     }
 }
@@ -92,7 +87,7 @@ fn locks_exclude_and_fence() {
     match first_failure(seeds(), run) {
         Ok(actions) => assert!(actions > 0, "nothing was tested"),
         Err((seed, error)) => {
-            panic!("ISOCHRONE_PROCEDURE_SEEDS={seed}..{} cargo test -p isochrone-quorum locks_exclude_and_fence\n{error}", seed + 1)
+            panic!("SEEDS={seed}..{} cargo test -p isochrone-quorum locks_exclude_and_fence\n{error}", seed + 1)
         }
     }
 }

@@ -330,7 +330,7 @@ fn t5_competing_drivers_run_each_step_once() {
     match first_failure(crate::procedures::seeds(), competing_drivers) {
         Ok(steps) => assert!(steps > 0, "nothing was tested"),
         Err((seed, error)) => {
-            panic!("ISOCHRONE_PROCEDURE_SEEDS={seed}..{} cargo test -p isochrone-quorum t5_competing_drivers\n{error}", seed + 1)
+            panic!("SEEDS={seed}..{} cargo test -p isochrone-quorum t5_competing_drivers\n{error}", seed + 1)
         }
     }
 }
