@@ -10,7 +10,7 @@ pub(crate) const CACHE_RULES: u32 = 4;
 pub(crate) const CACHE_FILES: u32 = 5;
 /// The first cluster format with split records, compressed batches and announced values.
 pub(crate) const SMALL_WRITES: u32 = 6;
-/// The first cluster format with lists, long keys, shared strong writes and subscriber counts.
+/// The first cluster format with lists, long keys, shared strong writes, subscriber counts and versions of missing strong keys.
 pub(crate) const REDIS_LISTS: u32 = 7;
 /// The highest cluster format that this build can write.
 pub(crate) const FORMAT_MAX: u32 = 7;

@@ -33,7 +33,7 @@ impl<'a> KeyRouter<'a> {
         self.read_at(path, LoadedKey::missing(spec, key.clone()), place, false, deadline).await
     }
 
-    /// With `is_exact`, a read copy does not replace a home in another region.
+    /// With `is_exact`, a read copy does not replace a home in another region, and a missing strong key has a version.
     pub(super) async fn read_at(
         &self,
         path: &Arc<RedisPath>,
@@ -48,7 +48,7 @@ impl<'a> KeyRouter<'a> {
         let wanted = KeyLookup { spec, slot, ns: &spec.name, kind: Kind::Value, key: &key, session: &session, deadline };
         match place {
             KeyPlace::Local => return path.load_local(&mut loaded).map(|()| loaded),
-            KeyPlace::Strong => return path.load_strong(&mut loaded, deadline).await.map(|()| loaded),
+            KeyPlace::Strong => return path.load_strong(&mut loaded, is_exact, deadline).await.map(|()| loaded),
             // Only the home is certain to have what the region's other daemons have written.
             KeyPlace::Remote(home) if is_exact || path.reads_at_home(self.view, spec, slot) => {
                 let request = wanted.request(None);
@@ -311,10 +311,12 @@ impl<'a> Execution<'a> {
     async fn load_from_peers(&mut self, keys: Vec<(KeyPlace, LoadedKey<'a>)>, is_exact: bool) -> Result<(), Interruption> {
         let Self { path, deadline, ref shape, .. } = *self;
         let router = self.keys.router;
+        let has_watches = !self.batch.watched.is_empty();
         let read = |(place, missing): (KeyPlace, LoadedKey<'a>)| async move {
             if shape.overwrites {
                 return Ok((place, missing));
             }
+            let is_exact = is_exact || (has_watches && place == KeyPlace::Strong);
             match router.read_at(path, LoadedKey::missing(missing.spec, missing.key.clone()), place, is_exact, deadline).await {
                 // A partitioned region can still delete a key that it knows nothing about.
                 Err(_) if shape.needs_no_state && place == KeyPlace::Unreachable => Ok((place, missing)),

@@ -6,6 +6,7 @@ use isochrone_command::internal::UNCHARGED_BYTES;
 use isochrone_command::{KeyVersion, Level, RedisDatabase, Refusal};
 use isochrone_config::{Mode, NamespaceSpec, Retention};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros};
+use isochrone_quorum::Revision;
 use isochrone_redis::{Batch, Command, Effect, Entry, Keyspace, NotLoaded, Reply, ScanPage};
 use isochrone_replica::internal::{Received, delete, disown, disownable_through, edit, stub_through};
 use isochrone_replica::{EditStamp, Record, RedisObject};
@@ -29,6 +30,8 @@ pub(super) struct LoadedKey<'a> {
     pub(super) key: Key,
     /// The version in the store.
     pub(super) stored: Option<Version>,
+    /// For a missing strong key: the revision of its tombstone or expired value, or 0 if it has neither.
+    pub(super) missing_since: Option<Revision>,
     /// The record, without what a flush has removed.
     pub(super) record: Option<Record>,
     pub(super) entry: Option<Entry>,
@@ -53,7 +56,7 @@ impl<'a> LoadedKey<'a> {
     }
 
     pub(super) const fn in_slot(spec: &'a NamespaceSpec, slot: Slot, key: Key) -> Self {
-        Self { spec, slot, key, stored: None, record: None, entry: None, lost_through: None, access: KeyAccess::Use }
+        Self { spec, slot, key, stored: None, missing_since: None, record: None, entry: None, lost_through: None, access: KeyAccess::Use }
     }
 
     pub(super) fn exists(&self, now_ms: i64) -> bool {
@@ -70,6 +73,9 @@ impl<'a> LoadedKey<'a> {
 
     /// Changes with every write of the key, and when it expires.
     pub(super) fn version(&self, now_ms: i64) -> KeyVersion {
+        if let Some(revision) = self.missing_since {
+            return KeyVersion(revision.0.into());
+        }
         KeyVersion(wire::with_encoded(&(self.stored, self.exists(now_ms)), xxhash_rust::xxh3::xxh3_128))
     }
 }

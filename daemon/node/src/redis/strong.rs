@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use super::local::LoadedKey;
 use super::{RedisPath, records};
+use crate::cluster::format::REDIS_LISTS;
 use crate::strong::journal::WriteSteps;
 
 /// The most strong keys in one batch.
@@ -41,10 +42,14 @@ pub(super) fn check_key_limits(keys: &[&Key]) -> Result<(), Refusal> {
 }
 
 impl RedisPath {
-    pub(super) async fn load_strong(&self, loaded: &mut LoadedKey<'_>, deadline: Instant) -> Result<(), Refusal> {
+    pub(super) async fn load_strong(&self, loaded: &mut LoadedKey<'_>, is_watched: bool, deadline: Instant) -> Result<(), Refusal> {
         let (ns, key) = (loaded.spec.name.clone(), loaded.key.clone());
         let command = ReadCommand { ns, key, level: Level::Strong, for_update: false, session: None, deadline };
-        let served = Box::pin(self.strong_path.read_strong(loaded.spec, command)).await?;
+        let (served, revision) = Box::pin(self.strong_path.read_with_revision(loaded.spec, command, is_watched)).await?;
+        // An older daemon may check the version, and has the same one for all missing keys.
+        if served.object.is_none() && self.local.has_format(REDIS_LISTS) {
+            loaded.missing_since = revision;
+        }
         self.load_object(loaded, served.object);
         Ok(())
     }

@@ -229,13 +229,24 @@ impl StrongPath {
 
     /// Reads a key in a strong namespace.
     pub(crate) async fn read_strong(self: &Arc<Self>, spec: &NamespaceSpec, command: ReadCommand) -> Result<Served, Refusal> {
+        self.read_with_revision(spec, command, false).await.map(|(served, _)| served)
+    }
+
+    /// Also returns the revision of the key's last write, which may be a delete, if it was read from a quorum. With `needs_revision`, a
+    /// read at level `strong` always has it for a missing key.
+    pub(crate) async fn read_with_revision(
+        self: &Arc<Self>,
+        spec: &NamespaceSpec,
+        command: ReadCommand,
+        needs_revision: bool,
+    ) -> Result<(Served, Option<Revision>), Refusal> {
         let mut session = self.sessions.session_of(command.session.as_ref().map(isochrone_command::SessionToken::as_str))?;
         let key = KeyName { namespace: command.ns, key: command.key };
         let (began, since) = (Instant::now(), self.local.now());
         let mut deadline = command.deadline.min(began + self.strong.deadline_for(&key, 0));
         if command.level == Level::Local {
             match self.lookup_copy(spec, &key, &session) {
-                CopyLookup::Copy(served) => return Ok(served),
+                CopyLookup::Copy(served) => return Ok((served, None)),
                 CopyLookup::Older(timeout) => deadline = deadline.min(began + timeout),
                 CopyLookup::Nothing => {}
             }
@@ -244,12 +255,14 @@ impl StrongPath {
             return Err(Refusal::NotReady { detail: "it has not joined its cluster yet".into() });
         }
         if command.level != Level::Local && self.strong.contended_keys.has(&key) {
-            if let Some(value) = self.read_contended(&key, deadline).await {
+            if let Some(object) = self.read_contended(&key, deadline).await.map(|value| self.strong_object(value))
+                && (object.is_some() || !needs_revision)
+            {
                 session.note_strong(Hlc::at(since));
                 let path =
                     format!("way=arbiter; began=read; trips=1; estimate-ms=unknown; took-ms={:.1}", began.elapsed().as_secs_f64() * 1e3);
                 let receipt = self.strong_receipt(Level::Strong, Some(0), session, Some(path.into()));
-                return Ok(Served { object: self.strong_object(value), receipt, source: Source::ForwardedRequest });
+                return Ok((Served { object, receipt, source: Source::ForwardedRequest }, None));
             }
             deadline = command.deadline.min(deadline + began.elapsed());
         }
@@ -257,14 +270,18 @@ impl StrongPath {
         let finished = self.operate(key.clone(), Proposal::from(want), deadline).await;
         self.strong.meters.ended(&finished, began.elapsed());
         let path = self.path(&finished, began);
-        let value = match finished.result {
+        let (revision, value) = match finished.result {
             Ok(Outcome::Read(envelope)) => self.extract_and_cache(&key, envelope, &path, ReadStart { at: began, wall: since }).await?,
             Ok(Outcome::Written(_)) => return Err(Refusal::Internal { detail: "a read returned the result of a write".into() }),
-            Err(failure) => return self.without_quorum(spec, command.level, &key, &session, refusal_of_read(failure, &path)),
+            Err(failure) => {
+                let served = self.without_quorum(spec, command.level, &key, &session, refusal_of_read(failure, &path))?;
+                return Ok((served, None));
+            }
         };
         session.note_strong(Hlc::at(since));
         let receipt = self.strong_receipt(Level::Strong, Some(0), session, Some(path));
-        Ok(Served { object: self.strong_object(value), receipt, source: Source::ForwardedRequest })
+        let object = self.strong_object(value.map(|value| (revision, value)));
+        Ok((Served { object, receipt, source: Source::ForwardedRequest }, Some(revision)))
     }
 
     /// Reads a key that no transaction writes from a quorum, whether or not the cluster file has its namespace.
@@ -282,19 +299,19 @@ impl StrongPath {
         }
     }
 
-    /// Extracts the value from the result of a quorum read, and caches it for reads at level `local`.
+    /// Extracts the revision and value from the result of a quorum read, and caches them for reads at level `local`.
     pub(super) async fn extract_and_cache(
         &self,
         key: &KeyName,
         envelope: Option<Arc<Envelope>>,
         path: &str,
         begun: ReadStart,
-    ) -> Result<Option<(Revision, Value)>, Refusal> {
+    ) -> Result<(Revision, Option<Value>), Refusal> {
         let envelope = self.resolve_intent(key, envelope, path).await?;
-        let value = envelope.as_deref().and_then(value_in);
+        let value = envelope.as_deref().and_then(value_in).map(|(_, value)| value);
         let revision = envelope.map_or(Revision(0), |envelope| envelope.revision);
-        self.strong.chosen.insert(key.clone(), revision, value.as_ref().map(|(_, value)| value.clone()), Some(begun));
-        Ok(value)
+        self.strong.chosen.insert(key.clone(), revision, value.clone(), Some(begun));
+        Ok((revision, value))
     }
 
     /// The state that a reader sees of a register that may hold a transaction's write intent (T2a).

@@ -84,13 +84,15 @@ fn a_daemon_whose_keys_are_in_several_regions_gives_the_same_replies() {
     compare_databases(&Cluster::start(5), 400);
 }
 
-/// A command after which `command` changes its keys. In an eventual database, `SADD` and `DEL` are writes even if they change nothing,
-/// because another region may hold a different value. They then abort a `WATCH`, which they do not in Redis.
-fn preparation(command: &Words) -> Option<Words> {
+/// What to send before `command`, to avoid the documented differences in `WATCH`.
+fn preparation(command: &Words, is_strong: bool) -> Vec<Words> {
     match name_of(command).as_str() {
-        "sadd" => Some(words("srem b x")),
-        "del" => Some(words("mset a 1 b 1")),
-        _ => None,
+        // These are writes even if they change nothing, because another region may hold a different value.
+        "sadd" if !is_strong => vec![words("srem b x")],
+        "del" if !is_strong => vec![words("mset a 1 b 1")],
+        // A batch that creates a missing key and deletes it again writes nothing.
+        "watch" if is_strong => vec![words("setnx a 1"), words("setnx b 1")],
+        _ => Vec::new(),
     }
 }
 
@@ -106,9 +108,7 @@ fn pipelines_and_transactions_of_two_connections_get_the_same_replies() {
             let mut pipeline = Vec::new();
             for _ in 0..random.random_range(1..6) {
                 let command = commands.choose(&mut random).expect("a command");
-                if database != STRONG_DATABASE {
-                    pipeline.extend(preparation(command));
-                }
+                pipeline.extend(preparation(command, database == STRONG_DATABASE));
                 pipeline.push(command.clone());
             }
             let context = format!("seed {seed}, database {database}, step {step}:");
@@ -127,13 +127,34 @@ fn a_command_that_leaves_a_strong_key_as_it_was_aborts_a_watch_only_if_it_does_i
     let setup = "
         del set sorted hash list; sadd set a; sadd other a; zadd sorted 1 a; hset hash a 1; set text 1; rpush list a;
         watch set sorted hash text list missing";
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start(3);
     let redis = Redis::start();
     let mut ours = cluster.connect(STRONG_DATABASE, Protocol::Resp3);
     let mut theirs = redis.connect(Protocol::Resp3);
     for command in commands.split(';') {
         let pipeline: Vec<_> = setup.split(';').chain([command, "multi", "ping", "exec"]).map(|line| words(line.trim())).collect();
         assert_same(command, &pipeline, ours.pipeline(&pipeline), &theirs.pipeline(&pipeline));
+    }
+}
+
+#[test]
+fn a_watch_on_a_missing_key_fails_if_the_key_has_existed_since() {
+    // Each line has the connection and the command. The key is new in the first transaction, and deleted in the others.
+    let script = "
+        0 watch job; 1 set job 1; 0 get job; 1 del job; 0 multi; 0 incr done; 0 exec;
+        0 watch job; 0 get job; 0 multi; 0 incr done; 0 exec;
+        0 watch job; 1 mset job 1 done 7; 1 del job done; 0 multi; 0 set job 2; 0 exec;
+        0 watch job; 1 mget job done; 0 multi; 0 set job 3; 0 exec";
+    let cluster = Cluster::start(3);
+    for database in DATABASES {
+        let redis = Redis::start();
+        let mut clients = [(); 2].map(|()| (cluster.connect(database, Protocol::Resp3), redis.connect(Protocol::Resp3)));
+        for (step, line) in script.split(';').enumerate() {
+            let (client, command) = line.trim().split_once(' ').expect("a connection and a command");
+            let (ours, theirs) = &mut clients[client.parse::<usize>().expect("a number")];
+            let pipeline = [words(command)];
+            assert_same(&format!("database {database}, step {step}:"), &pipeline, ours.pipeline(&pipeline), &theirs.pipeline(&pipeline));
+        }
     }
 }
 
