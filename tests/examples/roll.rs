@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use clap::Parser;
+use tests::upgrade::purges::roll_proxies;
 use tests::upgrade::record::record;
 use tests::upgrade::roll::{RollPlan, roll};
 
@@ -25,6 +26,9 @@ struct RollArgs {
     /// The number of requests to serve with each mix of versions.
     #[arg(long, default_value_t = 300)]
     requests: usize,
+    /// Roll seven proxies in this mesh instead, and check their purges. The release must be 0.4.0 or later.
+    #[arg(long, value_name = "MESH", value_parser = ["full", "sparse"], conflicts_with_all = ["record", "requests"])]
+    proxies: Option<String>,
     /// Do not roll: record the release's messages and a data directory into tests/releases.
     #[arg(long)]
     record: bool,
@@ -44,7 +48,12 @@ fn run(args: RollArgs) -> RollResult<()> {
         return record(&old, &isochrone_pins::releases_dir().join(resolve(root, &args.commit)?));
     }
     let new = args.new_binary.map_or_else(|| build(root, root), given)?;
-    match roll(&RollPlan { old: &old, new: &new, requests: args.requests }) {
+    let plan = RollPlan { old: &old, new: &new, requests: args.requests };
+    if let Some(mesh) = args.proxies {
+        roll_proxies(&plan, &mesh);
+        return Ok(());
+    }
+    match roll(&plan) {
         0 => Ok(()),
         failed => Err(format!("{failed} requests failed although no daemon had crashed").into()),
     }

@@ -11,7 +11,7 @@ use crate::process::{Authority, Daemon, Spec, free_address, until};
 pub(super) const REGIONS: [&str; 4] = ["us-east", "eu-west", "ap-northeast", "sa-east"];
 
 /// The smallest write-ahead logs, and timeouts long enough for unoptimised binaries.
-const SETTINGS: &str = r#"
+pub(super) const SETTINGS: &str = r#"
 [store]
 disk_bytes = "2GiB"
 evictable_bytes = "1GiB"
