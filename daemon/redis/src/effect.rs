@@ -75,6 +75,8 @@ pub enum Effect {
     /// Changes nothing here. The command was meant for contents that the keyspace [may have lost](crate::Keyspace::may_have_lost), so
     /// other replicas must drop them.
     Disown,
+    /// Changes nothing. It follows an increment whose [`Amount::Float`] is rounded, and has the operand as the client wrote it.
+    ExactOperand(Bytes),
     /// Replaces consecutive elements of a list.
     Splice {
         /// The position of the first.
@@ -115,7 +117,7 @@ impl Effect {
     pub(crate) fn apply(&self, slot: &mut Option<Entry>) -> Undo {
         match self {
             Self::Replace(entry) => Undo::Entry(slot.replace(entry.clone())),
-            Self::Disown => Undo::Expiry(slot.as_ref().and_then(|entry| entry.expires_at_ms)),
+            Self::Disown | Self::ExactOperand(_) => Undo::Expiry(slot.as_ref().and_then(|entry| entry.expires_at_ms)),
             Self::Delete | Self::Expired => Undo::Entry(slot.take()),
             Self::SetExpiry(at_ms) => Undo::Expiry(slot.as_mut().and_then(|entry| std::mem::replace(&mut entry.expires_at_ms, *at_ms))),
             Self::Increment { result, .. } => {
@@ -164,7 +166,7 @@ impl Effect {
         match self {
             Self::Replace(entry) => entry.value.payload_bytes(),
             Self::Delete | Self::Expired | Self::Disown | Self::SetExpiry(_) => 0,
-            Self::Increment { result, .. } => result.len(),
+            Self::Increment { result: text, .. } | Self::ExactOperand(text) => text.len(),
             Self::Splice { inserted, .. } => inserted.iter().map(|element| size_of::<Bytes>() + element.len()).sum(),
             Self::SetField { field, value } | Self::IncrementField { field, result: value, .. } => field.len() + value.len(),
             Self::AddMember(name)
@@ -188,7 +190,7 @@ impl Effect {
     /// Whether the effect can make a value larger. The others are allowed on a value that is over a limit.
     pub(crate) fn can_grow(&self) -> bool {
         match self {
-            Self::Delete | Self::Expired | Self::Disown | Self::SetExpiry(_) | Self::Remove(_) => false,
+            Self::Delete | Self::Expired | Self::Disown | Self::ExactOperand(_) | Self::SetExpiry(_) | Self::Remove(_) => false,
             Self::Splice { inserted, .. } => !inserted.is_empty(),
             _ => true,
         }

@@ -80,6 +80,11 @@ impl LongDouble {
         f64::from_bits(double.to_bits() as u64)
     }
 
+    /// Whether the number survives being rounded to an `f64`, printed and parsed again.
+    pub(crate) fn survives_f64(self) -> bool {
+        Self::parse(self.to_f64().to_string().as_bytes()).is_some_and(|parsed| parsed.0 == self.0)
+    }
+
     /// The sum as `%.17Lf` without trailing zeros, or `None` if it is not finite.
     pub(crate) fn format_sum(self, other: Self) -> Option<String> {
         const SCALE: u128 = 10u128.pow(17);

@@ -136,6 +136,10 @@ impl<'a> BatchKeys<'a> {
     pub(super) fn add_effect(&mut self, key: &[u8], effect: Effect) {
         if let Some(position) = self.position(key) {
             self.last_position = position;
+            // Only another home repeats the addition. Elsewhere its result is stored.
+            if matches!(effect, Effect::ExactOperand(_)) && !matches!(self.keys[position].place, KeyPlace::Remote(_)) {
+                return;
+            }
             let effects = &mut self.keys[position].effects;
             if effects.is_empty() {
                 effects.reserve_exact(1);

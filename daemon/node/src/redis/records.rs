@@ -170,7 +170,12 @@ pub(super) fn commands_for(key: &[u8], mut value_type: Option<ValueType>, effect
         commands.push([name.into(), Bytes::copy_from_slice(key)].into_iter().chain(arguments).collect());
     };
     let number = |number: i64| Bytes::from(number.to_string());
-    for effect in effects {
+    let mut effects = effects.into_iter().peekable();
+    while let Some(effect) = effects.next() {
+        let mut operand = |rounded: f64| match effects.peek() {
+            Some(Effect::ExactOperand(text)) => text.clone(),
+            _ => score_text(rounded),
+        };
         match effect {
             Effect::Replace(Entry { value: Value::String(value), expires_at_ms }) => {
                 push("set", std::iter::once(value).chain(expires_at_ms.into_iter().flat_map(|at| ["pxat".into(), number(at)])).collect());
@@ -194,7 +199,7 @@ pub(super) fn commands_for(key: &[u8], mut value_type: Option<ValueType>, effect
             Effect::SetExpiry(None) => push("persist", Vec::new()),
             Effect::SetExpiry(Some(at_ms)) => push("pexpireat", vec![number(at_ms)]),
             Effect::Increment { by: Amount::Integer(by), .. } => push("incrby", vec![number(by)]),
-            Effect::Increment { by: Amount::Float(by), .. } => push("incrbyfloat", vec![score_text(by)]),
+            Effect::Increment { by: Amount::Float(by), .. } => push("incrbyfloat", vec![operand(by)]),
             Effect::Remove(name) if value_type == Some(ValueType::Hash) => push("hdel", vec![name]),
             Effect::Remove(name) => push(if value_type == Some(ValueType::Set) { "srem" } else { "zrem" }, vec![name]),
             effect => {
@@ -202,7 +207,7 @@ pub(super) fn commands_for(key: &[u8], mut value_type: Option<ValueType>, effect
                     Effect::SetField { field, value } => (ValueType::Hash, "hset", vec![field, value]),
                     Effect::IncrementField { field, by: Amount::Integer(by), .. } => (ValueType::Hash, "hincrby", vec![field, number(by)]),
                     Effect::IncrementField { field, by: Amount::Float(by), .. } => {
-                        (ValueType::Hash, "hincrbyfloat", vec![field, score_text(by)])
+                        (ValueType::Hash, "hincrbyfloat", vec![field, operand(by)])
                     }
                     Effect::AddMember(member) => (ValueType::Set, "sadd", vec![member]),
                     Effect::SetScore { member, score } => (ValueType::SortedSet, "zadd", vec![score_text(score), member]),

@@ -85,6 +85,9 @@ pub(super) fn hincrbyfloat(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> R
     let current = batch.hash(key)?.get(field).map_or(Some(LongDouble::ZERO), |value| LongDouble::parse(value));
     let result = Bytes::from(current.ok_or(error("ERR hash value is not a float"))?.format_sum(by).ok_or(NOT_FINITE)?);
     batch.write(key, Effect::IncrementField { field: owned(field), by: Amount::Float(by.to_f64()), result: result.clone() })?;
+    if !by.survives_f64() {
+        batch.write(key, Effect::ExactOperand(owned(arguments[3])))?;
+    }
     Ok(Reply::Bulk(result))
 }
 

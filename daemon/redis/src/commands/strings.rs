@@ -191,5 +191,8 @@ pub(super) fn incrbyfloat(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Re
     let by = LongDouble::parse(arguments[2]).ok_or(NOT_FLOAT)?;
     let result = Bytes::from(current.format_sum(by).ok_or(NOT_FINITE)?);
     batch.write(arguments[1], Effect::Increment { by: Amount::Float(by.to_f64()), result: result.clone() })?;
+    if !by.survives_f64() {
+        batch.write(arguments[1], Effect::ExactOperand(owned(arguments[2])))?;
+    }
     Ok(Reply::Bulk(result))
 }

@@ -81,7 +81,22 @@ fn a_daemon_that_replicates_every_key_gives_the_same_replies() {
 
 #[test]
 fn a_daemon_whose_keys_are_in_several_regions_gives_the_same_replies() {
-    compare_databases(&Cluster::start(5), 400);
+    let cluster = Cluster::start(5);
+    compare_databases(&cluster, 400);
+    compare_long_floats(&cluster);
+}
+
+/// A script's increments are repeated at the homes of its keys. That must not round their operands to an `f64`.
+fn compare_long_floats(cluster: &Cluster) {
+    let script = "for i = 1, 20 do redis.call('incrbyfloat', 's' .. i, ARGV[1]) redis.call('hincrbyfloat', 'h' .. i, 'f', ARGV[1]) end";
+    let redis = Redis::start();
+    let mut ours = cluster.connect(1, Protocol::Resp3);
+    let mut theirs = redis.connect(Protocol::Resp3);
+    let mut commands = vec![["eval", script, "0", "123456789.123456789"].map(Vec::from).to_vec()];
+    commands.extend((1..=20).flat_map(|key| [words(&format!("get s{key}")), words(&format!("hget h{key} f"))]));
+    for pipeline in commands.chunks(1) {
+        assert_same("long floats:", pipeline, ours.pipeline(pipeline), &theirs.pipeline(pipeline));
+    }
 }
 
 /// What to send before `command`, to avoid the documented differences in `WATCH`.
