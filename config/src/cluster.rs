@@ -11,7 +11,7 @@ mod site_source;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use isochrone_ident::{ClusterName, Namespace};
+use isochrone_ident::{CACHE, ClusterName, Namespace, cache_databases, is_cache_database};
 
 use crate::cluster_keys::{CLUSTER, RawCluster};
 use crate::declaration::FromRow;
@@ -87,13 +87,13 @@ impl ClusterSpec {
     /// Returns a namespace's settings as a cache. They are the defaults for any namespace that is not evictable.
     #[must_use]
     pub fn cache_settings(&self, name: &Namespace) -> CacheSettings {
-        self.cache_settings.get(name).copied().unwrap_or_default()
+        self.cache_settings.get(table_name(name)).copied().unwrap_or_default()
     }
 
     /// Returns what a namespace's writes send to other regions.
     #[must_use]
     pub fn replication(&self, name: &Namespace) -> NamespaceReplication {
-        self.replication.get(name).copied().unwrap_or_default()
+        self.replication.get(table_name(name)).copied().unwrap_or_default()
     }
 
     /// Parses a cluster file's text as the council stores it. `file_name` is used in errors. An empty text gives
@@ -168,6 +168,13 @@ impl ClusterSpec {
         self.namespaces.values()
     }
 
+    /// The namespaces of the default Redis databases 1 to 15, which have the settings of `cache`. They are not among
+    /// [`Self::namespaces`], because they exist only once a cluster has finished its upgrade to 0.6.0.
+    pub fn cache_databases(&self) -> impl Iterator<Item = NamespaceSpec> {
+        let cache = self.namespaces.get(CACHE);
+        cache_databases().filter_map(move |(_, name)| Some(NamespaceSpec { name, ..cache?.clone() }))
+    }
+
     /// The namespace of that name, if there is one.
     #[must_use]
     pub fn namespace(&self, name: &Namespace) -> Option<&NamespaceSpec> {
@@ -219,6 +226,11 @@ impl ClusterSpec {
     pub fn is_for(&self, cluster: &ClusterName) -> bool {
         self.cluster.as_ref().is_none_or(|meant| meant == cluster)
     }
+}
+
+/// The name of the `[[namespace]]` table that has a namespace's settings.
+fn table_name(ns: &Namespace) -> &str {
+    if is_cache_database(ns.as_str()) { CACHE } else { ns.as_str() }
 }
 
 /// Parses a file as one TOML document, and reports every error. Also returns the text with referenced files inlined.

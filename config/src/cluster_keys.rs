@@ -87,7 +87,8 @@ declare_settings! {
             level: 3,
         },
         "redis_database" {
-            doc: "The databases of the Redis listener. Without any, only database 0 exists, and is the namespace cache.",
+            doc: "The databases of the Redis listener. Without any, there are 16 that share their channels: 0 is the namespace cache, and 1 \
+                  to 15 are isochrone-db1 to isochrone-db15, which have the settings of cache. With any, only those listed exist.",
             kind: Kind::Tables(crate::redis_keys::REDIS_DATABASE),
             level: 5,
         },

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use isochrone_ident::Namespace;
+use isochrone_ident::{CACHE, Namespace};
 use serde::{Deserialize, Serialize};
 
 use crate::declaration::declare_settings;
@@ -220,7 +220,7 @@ const STRONG_VALUE_BYTES: ByteSize = ByteSize::mib(1);
 
 /// The namespaces of a new cluster.
 pub(crate) const BUILT_IN: [(&str, Mode, Retention); 3] = [
-    ("cache", Mode::Eventual, Retention::Evictable),
+    (CACHE, Mode::Eventual, Retention::Evictable),
     ("data", Mode::Eventual, Retention::Durable),
     ("strong", Mode::Strong, Retention::Durable),
 ];

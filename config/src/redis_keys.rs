@@ -11,9 +11,16 @@ pub(crate) static REDIS_DATABASE: &[KeySpec] = &[
         .required()
         .unique()
         .example("0"),
-    KeySpec::new("namespace", Kind::Text(Shape::Namespace), "The namespace of its keys and channels. FLUSHDB deletes all values in it.")
+    KeySpec::new("namespace", Kind::Text(Shape::Namespace), "The namespace of its keys. FLUSHDB deletes all values in it.")
         .required()
         .example("cache"),
+    KeySpec::new(
+        "channels",
+        Kind::Text(Shape::Namespace),
+        "The namespace of its pub/sub channels. Databases that name the same one get each other's messages, as all databases do in Redis. \
+         Defaults to its own namespace.",
+    )
+    .example("cache"),
     KeySpec::new(
         "strong_keys",
         Kind::List { item: &Kind::Text(Shape::Label), max: 64 },
@@ -31,6 +38,8 @@ pub struct RedisDatabaseSpec {
     pub number: u32,
     /// The namespace of its keys.
     pub namespace: Namespace,
+    /// The namespace of its channels, if the table names one.
+    pub channels: Option<Namespace>,
     /// A strong namespace for the keys that match one of these glob patterns.
     pub strong_keys: Option<(Namespace, Vec<String>)>,
 }
@@ -42,6 +51,7 @@ impl RedisDatabaseSpec {
         Some(Self {
             number: row.count("number")?,
             namespace: namespace("namespace")?,
+            channels: namespace("channels"),
             strong_keys: namespace("strong_namespace").zip(patterns),
         })
     }

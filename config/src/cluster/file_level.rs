@@ -15,17 +15,20 @@
 //! | 7 | builds of 0.5.0 without `evict` and `disk` in namespaces |
 //! | 8 | builds of 0.5.0 without `replicate` and `compress` in namespaces |
 //! | 9 | 0.5.0 |
+//! | 10 | 0.6.0 |
 //!
 //! To add a setting or a preset after a release, raise `FILE_LEVEL` and give it the new level. Check other new values in
 //! `value_requirement`.
 
 use http::Uri;
+use isochrone_ident::is_cache_database;
 
 use super::ClusterSpec;
 use crate::hidden_origins::is_packed;
 use crate::key_spec::{KeySpec, Kind};
 use crate::placeholder::{Placeholder, placeholders};
 use crate::presets::PRESETS;
+use crate::redis_keys::RedisDatabaseSpec;
 use crate::route::{self, BACKEND};
 use crate::site::{self, ORIGIN};
 use crate::strict::join;
@@ -34,7 +37,7 @@ use crate::unix_upstream::UnixUpstream;
 use crate::value::Row;
 use crate::{access, acme, cluster_keys, origin};
 
-const FILE_LEVEL: u32 = 9;
+const FILE_LEVEL: u32 = 10;
 
 /// The levels of the settings of origins and rules, from each module that declares some.
 const ORIGIN_LEVELS: [&[(&str, u32)]; 5] = [site::LEVELS, origin::LEVELS, route::LEVELS, access::LEVELS, acme::LEVELS];
@@ -69,6 +72,7 @@ impl ClusterSpec {
             highest(self.services.0.fields.keys().map(|key| needs(service_level(key), || format!("the setting `{key}`")))),
             self.cache_settings.keys().next().and_then(|name| needs(8, || format!("`evict` or `disk` (namespace {name})"))),
             self.replication.keys().next().and_then(|name| needs(9, || format!("`replicate` or `compress` (namespace {name})"))),
+            highest(self.redis_databases().iter().map(database_requirement)),
             needs(self.tokens.iter().any(Token::is_monitor).into(), || "the right `monitor`".to_owned()),
         ])
         .map(|needed| (needed.level, needed.feature))
@@ -77,6 +81,16 @@ impl ClusterSpec {
 
 fn service_level(key: &str) -> u32 {
     level_among(cluster_keys::LEVELS, key).unwrap_or(FILE_LEVEL)
+}
+
+fn database_requirement(database: &RedisDatabaseSpec) -> Option<FileRequirement> {
+    if database.channels.is_some() {
+        needs(10, || format!("`channels` (Redis database {})", database.number))
+    } else if is_cache_database(database.namespace.as_str()) {
+        needs(10, || format!("the namespace {} (Redis database {})", database.namespace, database.number))
+    } else {
+        None
+    }
 }
 
 /// What one origin needs, as it was written.

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use isochrone_ident::{Namespace, is_cache_database};
+
 use super::ClusterSpec;
 use crate::access::{JwtToken, jwt_rules};
 use crate::acme::{AcmeSpec, acme_rules, ca_rules, dns_rules};
@@ -50,11 +52,17 @@ impl ServiceSettings {
         let mut problems = Vec::new();
         for (index, row) in self.0.tables("redis_database").enumerate() {
             let Some(database) = RedisDatabaseSpec::of(row) else { continue };
-            let mode_of = |name| spec.namespace(name).map(|namespace| namespace.mode);
+            let mode_of = |name: &Namespace| match spec.namespace(name) {
+                Some(namespace) => Some(namespace.mode),
+                None => is_cache_database(name.as_str()).then_some(Mode::Eventual),
+            };
             let broken = match (mode_of(&database.namespace), database.strong_keys.as_ref().map(|(name, _)| mode_of(name))) {
                 (None, _) => ("namespace", "there is no such namespace: declare it in a [[namespace]] table"),
                 (Some(Mode::Strong), Some(_)) => ("strong_keys", "all keys of this database are strong already: remove this setting"),
                 (_, Some(None | Some(Mode::Eventual))) => ("strong_namespace", "must be a namespace with mode \"strong\""),
+                _ if database.channels.as_ref().is_some_and(|name| mode_of(name).is_none()) => {
+                    ("channels", "there is no such namespace: name the namespace of the database whose channels it shares")
+                }
                 _ => continue,
             };
             problems.push(problem(file, &TablePath { path: format!("redis_database[{index}]"), row }, (broken.0, broken.1.to_owned())));
@@ -154,6 +162,28 @@ mod tests {
     }
 
     #[test]
+    fn shared_channels_and_the_namespaces_of_default_databases_need_the_newest_level() {
+        let level = |fields: &str| {
+            let spec = parse(&format!("[[redis_database]]\nnumber = 1\n{fields}")).expect(fields);
+            spec.required_level("").map(|(level, _)| level)
+        };
+        assert_eq!(level("namespace = 'data'"), Some(5));
+        assert_eq!(level("namespace = 'data'\nchannels = 'cache'"), Some(10));
+        assert_eq!(level("namespace = 'isochrone-db15'"), Some(10));
+    }
+
+    #[test]
+    fn r10_default_databases_have_the_settings_of_the_cache() {
+        let cache = "[[namespace]]\nname = 'cache'\nmode = 'eventual'\nreplicas = 2\ndisk = false\ncompress = false";
+        let spec = parse(cache).expect("a valid file");
+        assert_eq!(spec.cache_databases().count(), 15);
+        for database in spec.cache_databases() {
+            assert_eq!(database.replicas, 2);
+            assert!(spec.cache_settings(&database.name).is_memory_only && spec.replication(&database.name).is_uncompressed);
+        }
+    }
+
+    #[test]
     fn contradictions_are_refused_with_their_cause() {
         let site = |settings: &str| format!("{SITE}{settings}");
         for (text, expected) in [
@@ -164,6 +194,8 @@ mod tests {
             (TOKEN.replace("'*'", "'data'"), "grant it on the namespace"),
             (TOKEN.replace("https://", ""), "must be an http:// or https:// URL"),
             ("[[redis_database]]\nnumber = 0\nnamespace = 'nope'".to_owned(), "no such namespace"),
+            ("[[redis_database]]\nnumber = 0\nnamespace = 'isochrone-db16'".to_owned(), "no such namespace"),
+            ("[[redis_database]]\nnumber = 0\nnamespace = 'data'\nchannels = 'nope'".to_owned(), "whose channels it shares"),
             ("[[redis_database]]\nnumber = 0\nnamespace = 'strong'\nstrong_keys = ['a*']".to_owned(), "strong already"),
             (
                 "[[redis_database]]\nnumber = 0\nnamespace = 'data'\nstrong_keys = ['a*']\nstrong_namespace = 'cache'".to_owned(),

@@ -212,7 +212,7 @@ declare_settings! {
         },
         "redis.builtin_databases" {
             doc: "Whether database 1 is the namespace data and database 2 is strong, as under `isochrone dev`. Applies only while the \
-                  cluster file has no [[redis_database]]. FLUSHALL then deletes durable data.",
+                  cluster file has no [[redis_database]]. Those two have their own channels, and FLUSHALL deletes their durable data.",
             kind: Kind::Bool,
             with: default("false"),
             field builtin_databases: bool,

@@ -13,7 +13,7 @@ use futures_util::{Stream, StreamExt};
 use http::HeaderMap;
 use http::header::{AUTHORIZATION, ORIGIN, USER_AGENT};
 use isochrone_command::IdempotencyKey;
-use isochrone_ident::Namespace;
+use isochrone_ident::{CACHE, Namespace, is_cache_database};
 use sha2::{Digest, Sha256};
 
 /// The reserved namespace that represents rights on locks: `read` to see a lock's holder, `write` for everything else. No real namespace
@@ -61,7 +61,9 @@ impl Grant {
     fn allows(&self, right: Right, namespace: Option<&str>) -> bool {
         let here = match (&self.scope, namespace) {
             (Scope::All, _) => true,
-            (Scope::Namespace(mine), Some(requested)) => mine.as_str() == requested,
+            (Scope::Namespace(mine), Some(requested)) => {
+                mine.as_str() == requested || (mine.as_str() == CACHE && is_cache_database(requested))
+            }
             (Scope::Namespace(_), None) => false,
         };
         here && (self.right == right || self.right == Right::Admin)

@@ -12,6 +12,7 @@
 //! Deserialization uses the same checks, so bytes from a peer are validated too.
 
 mod backoff;
+mod cache_databases;
 mod key;
 mod kind;
 mod mutex;
@@ -20,6 +21,7 @@ mod node;
 mod time;
 
 pub use backoff::Backoff;
+pub use cache_databases::{CACHE, cache_databases, is_cache_database};
 pub use key::Key;
 pub use kind::{InvalidKind, Kind};
 pub use mutex::lock;

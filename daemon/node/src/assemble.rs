@@ -105,7 +105,8 @@ pub(crate) fn assemble(
     let StartedParts { me, traffic, mesh, council, store, strong, options, environment, .. } = shared;
     let StartedParts { actors, clock, formats, flushes, departure, rollbacks, .. } = shared;
     let state = council.state();
-    let view = ClusterView::of(&state, parse_file(&state.file, &isochrone_config::ClusterSpec::default()), me.node);
+    let spec = parse_file(&state.file, &isochrone_config::ClusterSpec::default());
+    let view = ClusterView::of(&state, spec, me.node, Arc::clone(&formats.format));
     store.trim_log(stored.trimmed);
     let delivery = Delivery::new(stored.trimmed, view.phase_number());
     let copies = ReadCopies::new(options.copies, stored.incarnation.0, environment.seed);

@@ -153,6 +153,10 @@ impl isochrone_command::RedisBackend for Node {
         Arc::clone(&self.components.local.view.load().redis_databases)
     }
 
+    fn has_cache_databases(&self) -> bool {
+        self.components.local.has_format(crate::cluster::format::CACHE_DATABASES)
+    }
+
     fn try_run(&self, database: &RedisDatabase, command: &Command, arguments: &[&[u8]]) -> Option<Reply> {
         self.components.redis.try_run(database, command, arguments)
     }

@@ -145,7 +145,7 @@ impl<'a> Batch<'a> {
         }
         match failure {
             Failure::Error(message) => Ok(Reply::error(&message)),
-            Failure::OverBudget(message) => Ok(Reply::error(&message)),
+            Failure::Fatal(message) => Ok(Reply::error(&message)),
             Failure::NotLoaded => Err(NotLoaded),
         }
     }
@@ -334,7 +334,7 @@ impl<'a> Batch<'a> {
         self.progress.recorded_bytes += bytes + RECORD_OVERHEAD_BYTES;
         if self.progress.recorded_bytes > self.limits.batch_bytes {
             let limit = self.limits.batch_bytes;
-            return Err(Failure::OverBudget(format!("ERR a command, transaction or script may write at most {limit} bytes")));
+            return Err(Failure::Fatal(format!("ERR a command, transaction or script may write at most {limit} bytes")));
         }
         Ok(())
     }

@@ -11,8 +11,8 @@ pub(crate) type Result<T> = std::result::Result<T, Failure>;
 pub(crate) enum Failure {
     /// An error reply, with its prefix. A script can catch it.
     Error(Cow<'static, str>),
-    /// An error reply for an exhausted budget. A script cannot catch it.
-    OverBudget(String),
+    /// An error reply that a script cannot catch, such as for an exhausted budget.
+    Fatal(String),
     NotLoaded,
 }
 

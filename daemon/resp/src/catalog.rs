@@ -82,7 +82,7 @@ const NOTES: &[(&str, &str)] = &[
     ("config", "`GET`, and `SET` of `notify-keyspace-events` and `slowlog-log-slower-than`"),
     ("copy", "without `DB`"),
     ("dbsize", "lists every key, unless the database is evictable and has no strong keys"),
-    ("flushall", "flushes every mapped database"),
+    ("flushall", "flushes every database"),
     ("info", "`maxmemory_policy` is that of the selected database"),
     ("latency", "reports nothing, as if its monitor were off"),
     ("memory", "only `USAGE`"),
@@ -90,6 +90,7 @@ const NOTES: &[(&str, &str)] = &[
     ("randomkey", "selects among the first 1,000 keys"),
     ("scan", "a cursor is valid while the daemon that issued it runs"),
     ("script", "`LOAD`, `EXISTS`, `FLUSH` and `KILL`, for this daemon"),
+    ("select", "after an error, the connection has [no database](redis.md#databases)"),
     ("slowlog", "`GET`, `LEN` and `RESET`, for this daemon; includes waits for other daemons"),
     ("wait", "waits at most 10 s; covers the writes of all clients of this daemon"),
 ];

@@ -3,6 +3,7 @@
 use std::fmt::{Display, Write};
 use std::sync::atomic::Ordering;
 
+use futures_util::future::join_all;
 use isochrone_command::{MemoryUsage, SubscriptionKind};
 use isochrone_ident::lock;
 use isochrone_redis::Reply;
@@ -106,8 +107,9 @@ impl Client {
         info.field("evicted_keys", keys.evictions);
         info.field("keyspace_hits", keys.hits);
         info.field("keyspace_misses", keys.misses);
-        let count =
-            |kind| self.database.as_ref().map_or(0, |database| self.service.backend.channels().names(&database.namespace, kind).len());
+        let count = |kind| {
+            self.database.as_ref().map_or(0, |database| self.service.backend.channels().names(database.channel_namespace(), kind).len())
+        };
         info.field("pubsub_channels", count(SubscriptionKind::Channel));
         info.field("pubsub_patterns", count(SubscriptionKind::Pattern));
     }
@@ -126,10 +128,11 @@ impl Client {
     }
 
     async fn keyspace_info(&self, info: &mut InfoText) {
-        for database in self.service.databases().iter() {
-            if self.may_read(database)
-                && let Some(counts) = self.service.backend.key_counts(database).await.filter(|counts| counts.keys > 0)
-            {
+        let databases = self.service.databases();
+        let readable: Vec<_> = databases.iter().filter(|database| self.may_read(database)).collect();
+        let counts = join_all(readable.iter().map(|database| self.service.backend.key_counts(database))).await;
+        for (database, counts) in readable.into_iter().zip(counts) {
+            if let Some(counts) = counts.filter(|counts| counts.keys > 0) {
                 // Redis too reports 0 while it has no estimate.
                 info.field(&format!("db{}", database.number), format!("keys={},expires={},avg_ttl=0", counts.keys, counts.expiring));
             }

@@ -14,6 +14,7 @@ mod catalog;
 mod clients;
 mod connection;
 mod connection_memory;
+mod databases;
 mod info;
 mod introspection;
 mod key_feed;

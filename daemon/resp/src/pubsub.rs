@@ -1,11 +1,11 @@
-//! A connection's subscriptions. Each belongs to the namespace of the database that was selected when it was made.
+//! A connection's subscriptions. Each is to a channel of the database that was selected when it was made.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use isochrone_command::internal::{MemoryBudget, MemoryCharge, UNCHARGED_BYTES};
-use isochrone_command::{ChannelMessage, Channels, Mailbox, SubscriptionKind};
+use isochrone_command::{ChannelMessage, Channels, Mailbox, RedisDatabase, SubscriptionKind};
 use isochrone_edge::Right;
 use isochrone_ident::Namespace;
 use isochrone_redis::{Protocol, Reply, glob_matches};
@@ -38,7 +38,7 @@ pub(crate) struct Subscriber {
 }
 
 struct Subscription {
-    ns: Namespace,
+    database: Arc<RedisDatabase>,
     notifiers: Vec<Arc<Notifier>>,
 }
 
@@ -52,8 +52,8 @@ impl Subscriber {
         if self.subscriptions.contains_key(&(kind, name.clone())) {
             return;
         }
-        channels.subscribe(&subscription.ns, kind, name.clone(), mailbox);
-        self.namespaces.insert(subscription.ns.clone());
+        channels.subscribe(subscription.database.channel_namespace(), kind, name.clone(), mailbox);
+        self.namespaces.insert(subscription.database.namespace.clone());
         for notifier in &subscription.notifiers {
             notifier.channels.subscribe(&notifier.database.namespace, kind, name.clone(), mailbox);
             self.namespaces.extend(notifier.database.namespaces().cloned());
@@ -66,7 +66,7 @@ impl Subscriber {
 
     fn remove(&mut self, kind: SubscriptionKind, name: &Bytes, channels: &Channels) {
         let Some((subscription, mailbox)) = self.subscriptions.remove(&(kind, name.clone())).zip(self.mailbox.as_ref()) else { return };
-        channels.unsubscribe(&subscription.ns, kind, name, mailbox);
+        channels.unsubscribe(subscription.database.channel_namespace(), kind, name, mailbox);
         for notifier in &subscription.notifiers {
             notifier.channels.unsubscribe(&notifier.database.namespace, kind, name, mailbox);
         }
@@ -131,15 +131,15 @@ impl Client {
         self.reply(&Reply::Push(vec![verb, name.map_or(Reply::Nil, Reply::Bulk), count]), output);
     }
 
-    fn check_subscriptions(&self, names: &[&[u8]]) -> Result<Namespace, Reply> {
-        let ns = &self.selected_database()?.namespace;
-        self.require(Right::Read, ns)?;
+    fn check_subscriptions(&self, names: &[&[u8]]) -> Result<Arc<RedisDatabase>, Reply> {
+        let database = self.selected_database()?;
+        self.require(Right::Read, &database.namespace)?;
         if names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
             return Err(Reply::error(&format!("ERR a channel or pattern may have at most {NAME_BYTES_MAX} bytes")));
         } else if self.subscriber.subscriptions.len() + names.len() > SUBSCRIPTIONS_MAX {
             return Err(Reply::error(&format!("ERR a connection may have at most {SUBSCRIPTIONS_MAX} subscriptions")));
         }
-        Ok(ns.clone())
+        Ok(Arc::clone(database))
     }
 
     pub(crate) async fn subscribe(&mut self, kind: SubscriptionKind, names: &[&[u8]], output: &mut Vec<u8>) {
@@ -157,7 +157,7 @@ impl Client {
     }
 
     async fn prepare_subscriptions(&mut self, names: &[&[u8]]) -> Result<Vec<Subscription>, Reply> {
-        let ns = self.check_subscriptions(names)?;
+        let database = self.check_subscriptions(names)?;
         let bytes = self.subscriber.bytes + names.iter().map(|name| SUBSCRIPTION_OVERHEAD_BYTES + name.len()).sum::<usize>();
         let memory = self.subscriber.memory.get_or_insert_with(|| MemoryCharge::new(&self.service.memory));
         if !memory.try_grow(bytes.saturating_sub(UNCHARGED_BYTES)) {
@@ -165,7 +165,7 @@ impl Client {
         }
         let mut subscriptions = Vec::new();
         for name in names {
-            subscriptions.push(Subscription { ns: ns.clone(), notifiers: self.notifiers_for(name).await? });
+            subscriptions.push(Subscription { database: Arc::clone(&database), notifiers: self.notifiers_for(name).await? });
         }
         Ok(subscriptions)
     }
@@ -200,10 +200,11 @@ impl Client {
     }
 
     pub(crate) fn pubsub(&self, arguments: &[&[u8]]) -> Result<Reply, Reply> {
-        let ns = self.check_subscriptions(&arguments[1..])?;
+        let database = self.check_subscriptions(&arguments[1..])?;
+        let ns = database.channel_namespace();
         let backend = &self.service.backend;
         let names =
-            |kind| BTreeSet::from_iter(backend.channels().names(&ns, kind).into_iter().chain(backend.peer_subscription_names(&ns, kind)));
+            |kind| BTreeSet::from_iter(backend.channels().names(ns, kind).into_iter().chain(backend.peer_subscription_names(ns, kind)));
         Ok(match (keyword(arguments[0]).as_str(), &arguments[1..]) {
             ("channels", pattern @ ([] | [_])) => {
                 let names = names(SubscriptionKind::Channel).into_iter();
@@ -211,7 +212,7 @@ impl Client {
             }
             ("numpat", []) => Reply::Integer(names(SubscriptionKind::Pattern).len() as i64),
             ("numsub", names) => {
-                let count = |name| backend.channels().subscriber_count(&ns, name) + backend.peer_subscriber_count(&ns, name);
+                let count = |name| backend.channels().subscriber_count(ns, name) + backend.peer_subscriber_count(ns, name);
                 let pairs = names.iter().flat_map(|name| [Reply::Bulk(Bytes::copy_from_slice(name)), Reply::Integer(count(name) as i64)]);
                 Reply::Array(pairs.collect())
             }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use isochrone_command::SubscriptionKind::{Channel, Pattern};
 use isochrone_edge::{Right, TokenRejection};
 use isochrone_ident::lock;
@@ -10,7 +11,7 @@ use isochrone_redis::{Protocol, Reply, parse_integer};
 use crate::catalog::{ServerVerb, wrong_arity};
 use crate::clients::checked_name;
 use crate::introspection::{self, REDIS_VERSION};
-use crate::session::{Client, counted, refused, unmapped};
+use crate::session::{Client, counted, refused};
 use crate::transaction::Transaction;
 
 pub(crate) fn text(text: impl Into<String>) -> Reply {
@@ -157,6 +158,7 @@ impl Client {
         self.subscriber.clear(self.service.backend.channels());
         self.tracking = None;
         self.selected = 0;
+        self.has_failed_select = false;
         self.protocol = Protocol::Resp2;
         self.credential = self.service.auth.anonymous();
         lock(&self.record.names).name.clear();
@@ -164,21 +166,17 @@ impl Client {
         Reply::status("RESET")
     }
 
-    fn select(&mut self, number: &[u8]) -> Result<Reply, Reply> {
-        let number = integer(number)?;
-        let database = u32::try_from(number).ok().and_then(|number| self.service.database(number)).ok_or_else(|| unmapped(number))?;
-        (self.selected, self.database) = (database.number, Some(database));
-        Ok(Reply::OK)
-    }
-
     async fn flush(&self, is_all: bool, options: &[&[u8]]) -> Result<Reply, Reply> {
         if options.len() > 1 || options.iter().any(|option| !matches!(keyword(option).as_str(), "sync" | "async")) {
             return Err(syntax_error());
         }
+        if self.has_failed_select {
+            self.selected_database()?;
+        }
         let databases = if is_all { self.service.databases().to_vec() } else { vec![self.selected_database()?.clone()] };
         databases.iter().flat_map(|database| database.namespaces()).try_for_each(|ns| self.require(Right::Write, ns))?;
-        for database in &databases {
-            self.service.backend.flush(database).await.map_err(|refusal| refused(&refusal))?;
+        for flushed in join_all(databases.iter().map(|database| self.service.backend.flush(database))).await {
+            flushed.map_err(|refusal| refused(&refusal))?;
         }
         Ok(Reply::OK)
     }

@@ -12,6 +12,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::clients::ClientRecord;
+use crate::databases::{Databases, DefaultDatabases};
 use crate::key_feed::KeyFeed;
 use crate::meters::ListenerMeters;
 use crate::notifications::Notifier;
@@ -25,7 +26,7 @@ pub struct RedisOptions {
     pub connections_max: usize,
     /// The unsent output at which a subscriber is disconnected, and other clients' commands wait.
     pub output_bytes: usize,
-    /// Without databases in the cluster file: whether 1 is `data` and 2 is `strong`. Database 0 is then `cache` in any case.
+    /// Without databases in the cluster file: whether 1 is `data` and 2 is `strong`, in place of two of the 16 caches.
     pub has_builtin_databases: bool,
 }
 
@@ -42,7 +43,7 @@ pub struct RedisService {
     pub(crate) options: RedisOptions,
     pub(crate) meters: ListenerMeters,
     pub(crate) started: Instant,
-    default_databases: Arc<[Arc<RedisDatabase>]>,
+    pub(crate) default_databases: DefaultDatabases,
     pub(crate) opened: AtomicU64,
     pub(crate) memory: Arc<MemoryBudget>,
     /// See [`ConnectionMemory`](crate::connection_memory::ConnectionMemory).
@@ -59,17 +60,15 @@ impl RedisService {
     /// Creates the service. A backend can have only one, because connections identify their subscriptions by number.
     #[must_use]
     pub fn new(backend: Arc<dyn RedisBackend>, auth: Arc<Auth>, options: RedisOptions) -> Arc<Self> {
-        let names = ["cache", "data", "strong"].into_iter().take(if options.has_builtin_databases { 3 } else { 1 });
-        let database = |(number, name)| Some(Arc::new(RedisDatabase::new(number, Namespace::new(name).ok()?)));
         Arc::new(Self {
             memory: backend.client_memory(),
             refused: backend.refused_commands(),
+            default_databases: DefaultDatabases::new(options.has_builtin_databases),
             backend,
             auth,
             options,
             meters: ListenerMeters::new(),
             started: Instant::now(),
-            default_databases: (0..).zip(names).filter_map(database).collect(),
             opened: AtomicU64::new(0),
             overdrafts: Arc::new(Semaphore::new(1)),
             slow_log: SlowLog::default(),
@@ -79,8 +78,8 @@ impl RedisService {
         })
     }
 
-    pub(crate) fn databases(&self) -> Arc<[Arc<RedisDatabase>]> {
-        Some(self.backend.databases()).filter(|declared| !declared.is_empty()).unwrap_or_else(|| Arc::clone(&self.default_databases))
+    pub(crate) fn databases(&self) -> Databases {
+        self.default_databases.unless_listed(&*self.backend)
     }
 
     pub(crate) fn database(&self, number: u32) -> Option<Arc<RedisDatabase>> {

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use crate::blocking::BlockedCommand;
 use crate::catalog::{Resolved, ServerVerb, report_if_missing, resolve};
 use crate::clients::ClientRecord;
+use crate::databases::needs_no_database;
 use crate::key_feed::KeyFeed;
 use crate::meters::{CommandTally, count_disconnect, count_refusal};
 use crate::pubsub::Subscriber;
@@ -59,7 +60,8 @@ pub(crate) struct Client {
     /// `None` until the client has authenticated.
     pub(crate) credential: Option<Credential>,
     pub(crate) selected: u32,
-    /// `None` if the selected database is not mapped.
+    pub(crate) has_failed_select: bool,
+    /// `None` if the last `SELECT` has failed, or the selected database does not exist.
     pub(crate) database: Option<Arc<RedisDatabase>>,
     pub(crate) transaction: Option<Transaction>,
     pub(crate) watched: Vec<(Arc<RedisDatabase>, Key, KeyVersion)>,
@@ -115,6 +117,7 @@ impl Session {
             protocol: Protocol::Resp2,
             credential: service.auth.anonymous(),
             selected: 0,
+            has_failed_select: false,
             database: None,
             transaction: None,
             watched: Vec::new(),
@@ -200,7 +203,7 @@ impl Session {
 impl Client {
     /// Follows changes of the cluster file.
     pub(crate) fn refresh(&mut self) {
-        self.database = self.service.database(self.selected);
+        self.database = if self.has_failed_select { None } else { self.service.database(self.selected) };
         if let Some(credential) = &mut self.credential {
             self.service.auth.refresh_credential(credential);
         }
@@ -282,7 +285,7 @@ impl Client {
                 let Some(reply) = self.run_blocking(data, arguments, timeout).await else { return };
                 self.reply(&reply, output);
             }
-            Resolved::Data(_) if self.tracking.is_some() => {
+            Resolved::Data(_) if self.tracking.is_some() || self.database.is_none() => {
                 let reply = self.run_alone(command, owned(arguments)).await;
                 self.reply(&reply, output);
             }
@@ -366,16 +369,12 @@ impl Client {
         }
     }
 
-    pub(crate) fn selected_database(&self) -> Result<&Arc<RedisDatabase>, Reply> {
-        self.database.as_ref().ok_or_else(|| unmapped(self.selected.into()))
-    }
-
     /// Most writes reveal something about their keys, so they need the right to read as well.
     pub(crate) fn authorize(&self, command: &Command, arguments: &[&[u8]]) -> Result<(), Reply> {
-        let database = self.selected_database()?;
-        if self.service.auth.is_none() || matches!(command.name(), "ping" | "echo" | "time") {
+        if (self.database.is_some() && self.service.auth.is_none()) || needs_no_database(command) {
             return Ok(());
         }
+        let database = self.selected_database()?;
         let is_publish = command.name() == "publish";
         let reads = !(command.overwrites(arguments) || command.deletes() || is_publish);
         let rights = [(reads, Right::Read), (command.may_write(), Right::Write)];
@@ -416,12 +415,6 @@ impl Drop for Client {
         self.subscriber.clear(self.service.backend.channels());
         lock(&self.service.clients).remove(&self.record.id);
     }
-}
-
-pub(crate) fn unmapped(number: i64) -> Reply {
-    Reply::error(&format!(
-        "ERR DB index is out of range: map database {number} to a namespace with a [[redis_database]] table in the cluster file"
-    ))
 }
 
 /// Whether an inline command is an HTTP request line or the `Host` header. `GET` is a command, but takes one argument.

@@ -4,18 +4,21 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use isochrone_command::internal::{MemoryBudget, MemoryCharge, UNCHARGED_BYTES};
-use isochrone_command::{RedisBatch, ReplyBudget};
+use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, ReplyBudget};
 use isochrone_edge::Right;
 use isochrone_ident::Key;
 use isochrone_redis::{Limits, Reply};
 
 use crate::catalog::{Resolved, ServerVerb};
+use crate::databases::needs_no_database;
 use crate::service::RedisService;
 use crate::session::{Client, borrowed, owned, refused};
 
 const WATCHED_KEYS_MAX: usize = 10_000;
 /// What a queued argument costs besides its bytes.
 const ARGUMENT_OVERHEAD_BYTES: usize = 64;
+
+type QueuedCommands = std::iter::Peekable<std::vec::IntoIter<(Resolved, Vec<Bytes>)>>;
 
 /// The commands between `MULTI` and `EXEC`.
 pub(crate) struct Transaction {
@@ -43,6 +46,9 @@ impl Transaction {
 impl Client {
     /// Replies to a command that cannot run. That fails the transaction, if one is open.
     pub(crate) fn reject(&mut self, error: &Reply, name: &[u8], output: &mut Vec<u8>) {
+        if name.eq_ignore_ascii_case(b"select") {
+            self.fail_select();
+        }
         if let (Reply::Error(message), true) = (error, name.eq_ignore_ascii_case(b"exec") && self.transaction.is_some()) {
             self.discard();
             let cause = String::from_utf8_lossy(message.strip_prefix(b"ERR ").unwrap_or(message));
@@ -111,6 +117,21 @@ impl Client {
         if transaction.is_doomed {
             return Err(Reply::error("EXECABORT Transaction discarded because of previous errors."));
         }
+        let mut queued = transaction.commands.into_iter().peekable();
+        let result = self.run_queued(&mut queued, watched).await;
+        // After a conflict on a watched key, the connection stays where it was, as in Redis.
+        if !matches!(result, Ok(Reply::NilArray)) && queued.any(|(command, _)| command.verb() == Some(ServerVerb::Select)) {
+            self.fail_select();
+        }
+        result
+    }
+
+    /// Commands that get an error without having run stay in `queued`.
+    async fn run_queued(
+        &mut self,
+        queued: &mut QueuedCommands,
+        watched: Vec<(Arc<RedisDatabase>, Key, KeyVersion)>,
+    ) -> Result<Reply, Reply> {
         let (here, elsewhere): (Vec<_>, Vec<_>) = watched.into_iter().partition(|(database, ..)| Some(database) == self.database.as_ref());
         for (database, key, version) in elsewhere {
             if self.service.backend.key_version(&database, &key).await.map_err(|refusal| refused(&refusal))? != version {
@@ -118,12 +139,12 @@ impl Client {
             }
         }
         let mut watched: Vec<_> = here.into_iter().map(|(_, key, version)| (key, version)).collect();
-        let (mut queued, mut replies) = (transaction.commands.into_iter().peekable(), Vec::new());
+        let mut replies = Vec::new();
         let mut budget = ReplyBudget::default();
         let mut memory = MemoryCharge::new(&self.service.memory);
         while queued.peek().is_some() || !watched.is_empty() {
             if let Some(error) = budget.exceeded() {
-                replies.extend(queued.map(|_| error.clone()));
+                replies.extend(std::iter::repeat_n(error, queued.len()));
                 break;
             }
             let commands: Vec<_> = std::iter::from_fn(|| queued.next_if(|(command, _)| matches!(command, Resolved::Data(_)))).collect();
@@ -147,7 +168,7 @@ impl Client {
                 memory.set(bytes);
             } else if queued.peek().is_some() && !memory.try_grow(bytes) {
                 let error = refused(&MemoryBudget::exhausted());
-                replies.extend(queued.map(|_| error.clone()));
+                replies.extend(std::iter::repeat_n(error, queued.len()));
                 break;
             }
         }
@@ -165,7 +186,7 @@ impl Client {
     async fn run_atomically(
         &mut self,
         commands: Vec<(Resolved, Vec<Bytes>)>,
-        watched: Vec<(Key, isochrone_command::KeyVersion)>,
+        watched: Vec<(Key, KeyVersion)>,
     ) -> Result<Option<Vec<Reply>>, Reply> {
         // The token's rights may have changed since the commands were queued.
         for (command, arguments) in &commands {
@@ -173,8 +194,14 @@ impl Client {
                 self.authorize(command, &borrowed(arguments))?;
             }
         }
+        let uses_no_database = |(command, _): &(Resolved, _)| matches!(command, Resolved::Data(command) if needs_no_database(command));
+        let database = if self.database.is_none() && commands.iter().all(uses_no_database) {
+            Arc::clone(&self.service.databases()[0])
+        } else {
+            Arc::clone(self.selected_database()?)
+        };
         let commands = commands.into_iter().map(|(_, arguments)| arguments).collect();
-        let mut batch = RedisBatch::new(Arc::clone(self.selected_database()?), commands, self.protocol);
+        let mut batch = RedisBatch::new(database, commands, self.protocol);
         (batch.is_transaction, batch.watched) = (true, watched);
         self.run_tracked(batch).await.map_err(|refusal| refused(&refusal))
     }

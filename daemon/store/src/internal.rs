@@ -54,6 +54,9 @@ pub trait ReplicaStore {
         all_through: &dyn Fn(&Namespace) -> Hlc,
     ) -> Result<Page, ReadError>;
 
+    /// Whether the cache has had a key of the namespace since the store was opened.
+    fn has_cached_any_key(&self, ns: &Namespace) -> bool;
+
     /// Whether [`Self::count_cached_values`] sees all of the namespace's keys.
     fn has_only_cached_keys(&self, ns: &Namespace) -> bool;
 
@@ -130,6 +133,10 @@ impl ReplicaStore for Store {
         all_through: &dyn Fn(&Namespace) -> Hlc,
     ) -> Result<Page, ReadError> {
         self.scan(slot, after, bytes_max, Some(SweepFilter { now: (self.shared.wall)(), all_through }))
+    }
+
+    fn has_cached_any_key(&self, ns: &Namespace) -> bool {
+        self.shared.cache.namespaces.get(ns).has_entries
     }
 
     fn has_only_cached_keys(&self, ns: &Namespace) -> bool {

@@ -88,7 +88,7 @@ fn a_new_cluster_has_nothing_to_finish() {
     let first = Daemon::ready(&authority, &Spec::new("us-east", 1));
     let second = Daemon::ready(&authority, &Spec::new("eu-west", 2).joining(&first));
     // Poll the metric, because a status request would itself tell the daemon the format.
-    until("the joining daemon learns the format by itself", || second.metric("isochrone_node_cluster_format") == 7.0);
+    until("the joining daemon learns the format by itself", || second.metric("isochrone_node_cluster_format") == 8.0);
     assert!(upgrade(&second, "status").1.starts_with("finished"));
 }
 

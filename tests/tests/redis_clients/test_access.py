@@ -1,4 +1,4 @@
-"""Tokens, TLS and the mapping of databases, on single daemons."""
+"""Tokens and TLS, on single daemons."""
 
 import hashlib
 
@@ -6,7 +6,7 @@ import pytest
 import redis
 
 from daemons import CACHE, DATA, DATABASES, single_daemon
-from system import eventually, request, run
+from system import eventually, run
 from wire import connect, encode
 
 # Each token's secret is its name followed by "-secret".
@@ -95,18 +95,30 @@ def test_removing_a_token_locks_out_its_open_connections(guarded, key):
         client.get(key)
 
 
-def test_only_database_0_exists_until_the_cluster_file_maps_others(tmp_path):
-    with single_daemon(tmp_path) as daemon, connect(daemon.port) as connection:
-        assert connection.call("SELECT", DATA).startswith("-ERR DB index is out of range")
-        assert connection.call("SET", "lock:a", "cached") == "+OK"
-        assert request("GET", f"{daemon.http}/v1/kv/cache/lock:a").body == b"cached"
-        assert request("PUT", f"{daemon.http}/v1/kv/data/order", b"paid").status == 204
-        assert connection.call("FLUSHALL") == "+OK"
-        assert connection.call("GET", "lock:a") is None
+def test_r10_rights_on_the_cache_cover_the_default_databases(tmp_path):
+    admin = token_entry("auth.token", "admin", '{ namespace = "*", allow = ["admin"] }')
+    tokens = RIGHTS | {"third": '{ namespace = "isochrone-db3", allow = ["read", "write"] }'}
+    with single_daemon(tmp_path, f'auth.mode = "tokens"\n{admin}') as daemon:
+        daemon.apply("".join(token_entry("token", *token) for token in tokens.items()), "--token", "admin-secret")
 
-        daemon.apply(DATABASES)
-        assert connection.call("SELECT", DATA) == "+OK"
-        assert connection.call("GET", "order") == b"paid"
+        def denied(token, database):
+            with connect(daemon.port) as connection:
+                assert [connection.call("AUTH", f"{token}-secret"), connection.call("SELECT", database)] == ["+OK", "+OK"]
+                replies = [connection.call(*command) for command in (["GET", "a"], ["SET", "a", 1], ["PUBLISH", "a", 1], ["FLUSHALL"])]
+            return [isinstance(reply, str) and reply.startswith("-NOPERM") for reply in replies]
+
+        assert denied("writer", 3) == [False, False, False, False]
+        assert denied("reader", 3) == [False, True, True, True]
+        assert denied("other", 3) == [True, True, True, True]
+        assert denied("third", 3) == [False, False, False, True]
+        assert denied("third", 4) == denied("third", 0) == [True, True, True, True]
+
+
+def test_r10_a_select_before_auth_leaves_no_database(guarded, key):
+    with connect(guarded.port) as connection:
+        assert connection.call("SELECT", DATA).startswith("-NOAUTH")
+        assert connection.call("AUTH", "writer-secret") == "+OK"
+        assert connection.call("GET", key).startswith("-NODB")
 
 
 def test_connections_above_the_limit_are_refused(tmp_path):

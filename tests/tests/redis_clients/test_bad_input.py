@@ -74,7 +74,7 @@ def test_the_memory_budget_covers_a_transaction_that_select_splits(tmp_path):
         replies = [len(reply) if isinstance(reply, bytes) else reply for reply in connection.call("EXEC")]
         assert replies[:28] == [16 * MIB, "+OK"] * 14
         assert all("redis.memory_bytes" in reply for reply in replies[32:])
-        assert connection.call("GET", "late") is None
+        assert daemon.client().get("late") is None
 
 
 def test_a_command_cannot_load_more_than_the_memory_budget_and_a_delete_loads_no_values(tmp_path):

@@ -24,8 +24,10 @@ use crate::{Refusal, WatchReceiver};
 pub struct RedisDatabase {
     /// The number that `SELECT` takes.
     pub number: u32,
-    /// The namespace of its keys and channels.
+    /// The namespace of its keys.
     pub namespace: Namespace,
+    /// The namespace of its channels, if it shares those of another database.
+    pub shared_channels: Option<Namespace>,
     /// A strong namespace for the keys that match one of these glob patterns.
     pub strong_keys: Option<(Namespace, Vec<Bytes>)>,
 }
@@ -34,7 +36,13 @@ impl RedisDatabase {
     /// A database with all keys in one namespace.
     #[must_use]
     pub const fn new(number: u32, namespace: Namespace) -> Self {
-        Self { number, namespace, strong_keys: None }
+        Self { number, namespace, shared_channels: None, strong_keys: None }
+    }
+
+    /// The namespace of its channels. A client needs rights only on [`Self::namespace`] to use them.
+    #[must_use]
+    pub fn channel_namespace(&self) -> &Namespace {
+        self.shared_channels.as_ref().unwrap_or(&self.namespace)
     }
 
     /// The namespace that holds `key`.
@@ -177,6 +185,12 @@ pub trait RedisBackend: Send + Sync + 'static {
 
     /// The subscriptions of this daemon's clients.
     fn channels(&self) -> &Channels;
+
+    /// Whether the namespaces of the default databases 1 to 15 exist. Like [`Self::databases`], it must not lock or allocate.
+    #[doc(hidden)]
+    fn has_cache_databases(&self) -> bool {
+        false
+    }
 
     /// Like [`run`](Self::run), but it may run only the first commands of a pipeline, and at least one.
     #[doc(hidden)]

@@ -12,5 +12,7 @@ pub(crate) const CACHE_FILES: u32 = 5;
 pub(crate) const SMALL_WRITES: u32 = 6;
 /// The first cluster format with lists, long keys, shared strong writes, subscriber counts and versions of missing strong keys.
 pub(crate) const REDIS_LISTS: u32 = 7;
+/// The first cluster format with the namespaces of the default Redis databases 1 to 15.
+pub(crate) const CACHE_DATABASES: u32 = 8;
 /// The highest cluster format that this build can write.
-pub(crate) const FORMAT_MAX: u32 = 7;
+pub(crate) const FORMAT_MAX: u32 = 8;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use isochrone_command::{Mode, NamespaceView, RedisDatabase};
 use isochrone_config::Mode as NamespaceMode;
@@ -11,6 +12,8 @@ use isochrone_ident::{Epoch, Namespace, NodeId, Slot};
 use isochrone_placement::{Phase, Placement, Replicas, slot_of, strong_width};
 use isochrone_replica::{ClusterTag, Session};
 use xxhash_rust::xxh3::xxh3_64;
+
+use super::format::CACHE_DATABASES;
 
 /// The cluster as of one council decision.
 #[derive(Debug, Clone)]
@@ -37,6 +40,9 @@ pub(crate) struct ClusterView {
     pub(crate) missing_redundancy: Option<String>,
     /// The other members in this node's region.
     pub(crate) neighbours: Vec<NodeId>,
+    /// The namespaces of the default Redis databases. They exist from the moment that `format` allows them.
+    cache_databases: BTreeMap<Namespace, NamespaceSpec>,
+    format: Arc<AtomicU32>,
     replica_counts: BTreeSet<usize>,
     served_fingerprint: u64,
     members_fingerprint: u64,
@@ -97,6 +103,7 @@ fn missing_redundancy(state: &ClusterState) -> Option<String> {
 
 fn redis_database(spec: isochrone_config::RedisDatabaseSpec) -> Arc<RedisDatabase> {
     let mut database = RedisDatabase::new(spec.number, spec.namespace);
+    database.shared_channels = spec.channels.filter(|channels| *channels != database.namespace);
     database.strong_keys = spec.strong_keys.map(|(ns, patterns)| (ns, patterns.into_iter().map(Into::into).collect()));
     Arc::new(database)
 }
@@ -111,7 +118,7 @@ pub(crate) fn parse_file(file: &ClusterFile, previous: &ClusterSpec) -> Arc<Clus
 
 impl ClusterView {
     /// The view of a council state, whose cluster file parses to `spec`.
-    pub(crate) fn of(state: &ClusterState, spec: Arc<ClusterSpec>, me: NodeId) -> Self {
+    pub(crate) fn of(state: &ClusterState, spec: Arc<ClusterSpec>, me: NodeId, format: Arc<AtomicU32>) -> Self {
         let replica_counts = spec.namespaces().map(|ns| usize::from(ns.replicas)).collect();
         let removals = state.removed.values().map(|stores| stores.len() as u64).sum();
         let mut region_sizes = BTreeMap::new();
@@ -127,6 +134,8 @@ impl ClusterView {
             served_fingerprint: served_fingerprint(&state.placement, me),
             members_fingerprint: xxh3_64(&state.members.values().flat_map(|member| member.store.0.to_le_bytes()).collect::<Vec<u8>>()),
             region_sizes: region_sizes.into_values().collect(),
+            cache_databases: spec.cache_databases().map(|database| (database.name.clone(), database)).collect(),
+            format,
             replica_counts,
             applied: state.applied,
             members: state.members.clone(),
@@ -140,7 +149,17 @@ impl ClusterView {
 
     /// A namespace's settings.
     pub(crate) fn namespace(&self, ns: &Namespace) -> Option<&NamespaceSpec> {
-        self.spec.namespace(ns)
+        self.spec.namespace(ns).or_else(|| self.cache_databases()?.get(ns))
+    }
+
+    /// The settings of all namespaces.
+    pub(crate) fn namespaces(&self) -> impl Iterator<Item = &NamespaceSpec> {
+        self.spec.namespaces().chain(self.cache_databases().into_iter().flat_map(BTreeMap::values))
+    }
+
+    /// `None` while a member may run a release that would reject their writes.
+    fn cache_databases(&self) -> Option<&BTreeMap<Namespace, NamespaceSpec>> {
+        (self.format.load(Ordering::Acquire) >= CACHE_DATABASES).then_some(&self.cache_databases)
     }
 
     /// Whether the cluster file lists the namespace as removed.
@@ -309,7 +328,17 @@ mod tests {
     fn view(eventual: &ClassPlacement) -> ClusterView {
         let mut state = ClusterState::new(ClusterName::new("test").expect("a name"));
         state.placement = Arc::new(Placement { eventual: eventual.clone(), ..Placement::default() });
-        ClusterView::of(&state, Arc::default(), NodeId(2))
+        ClusterView::of(&state, Arc::default(), NodeId(2), Arc::default())
+    }
+
+    #[test]
+    fn r10_the_default_databases_appear_when_the_upgrade_is_finished() {
+        let view = view(&ClassPlacement::stable(Epoch(1), all_at(0)));
+        let ns = Namespace::new("isochrone-db3").expect("a name");
+        view.format.store(CACHE_DATABASES - 1, Ordering::Release);
+        assert_eq!((view.namespace(&ns), view.namespaces().count()), (None, 3));
+        view.format.store(CACHE_DATABASES, Ordering::Release);
+        assert_eq!((view.is_evictable(&ns), view.namespaces().count()), (true, 18));
     }
 
     #[test]

@@ -227,7 +227,7 @@ pub(crate) async fn adopt(context: &ClusterMembership, admission: &PeerAdmission
     let state = context.local.council.state();
     let spec = context.local.spec_of(&state.file).await;
     let old = context.local.view.load_full();
-    let new = Arc::new(ClusterView::of(&state, spec, context.local.id()));
+    let new = Arc::new(ClusterView::of(&state, spec, context.local.id(), Arc::clone(&context.local.format)));
     // Before the view is published, so that a revision that is reported as active has its tokens.
     (hooks.tokens)(&new.spec.tokens);
     // Checks the store id and not just the node id: a new store that replays the council's log sees the removal of its predecessor.
@@ -282,7 +282,8 @@ fn cache_policies(spec: &ClusterSpec) -> Vec<(Namespace, CachePolicy)> {
         let settings = spec.cache_settings(name);
         (name.clone(), CachePolicy { evicts_only_expiring: settings.evicts_only_expiring, is_memory_only: settings.is_memory_only })
     };
-    spec.namespaces().map(|namespace| policy(&namespace.name)).collect()
+    let declared = spec.namespaces().map(|namespace| policy(&namespace.name));
+    declared.chain(spec.cache_databases().map(|database| policy(&database.name))).collect()
 }
 
 /// Returns the nodes that need some slot's writes under the new view but did not under the old one. It checks every replica count, because

@@ -147,7 +147,7 @@ impl ClusterMembership {
     pub(super) fn check_is_not_sole_replica(&self, node: NodeId) -> Result<(), OperatorRefusal> {
         let view = self.local.view.load();
         let is_left = |n: &NodeId| *n != node && view.members.contains_key(n);
-        for ns in view.spec.namespaces().filter(|ns| ns.mode == isochrone_config::Mode::Eventual && ns.keeping == Retention::Durable) {
+        for ns in view.namespaces().filter(|ns| ns.mode == isochrone_config::Mode::Eventual && ns.keeping == Retention::Durable) {
             let count = usize::from(ns.replicas);
             let is_alone = |slot: &Slot| {
                 view.is_full(node, &ns.name, *slot) && !view.placement.eventual.read_set(*slot).take(count).any(|n| is_left(&n))

@@ -135,6 +135,7 @@ fn validate(
     let lines = [
         Change::describe(&changes, current, &spec),
         service_changes,
+        default_database_notes(current, &spec),
         ineffective_token_notes(&spec, local.options.asks_for_tokens),
         warnings,
     ]
@@ -153,6 +154,16 @@ fn validate(
         needs_erasure_support,
         released,
     })
+}
+
+/// The first `[[redis_database]]` table removes the default databases, which applications may be using.
+fn default_database_notes(current: &ClusterSpec, next: &ClusterSpec) -> Vec<String> {
+    if !current.redis_databases().is_empty() || next.redis_databases().is_empty() {
+        return Vec::new();
+    }
+    let note = "note: only the listed Redis databases remain. To keep a default one, such as 1, list it with \
+                namespace = \"isochrone-db1\" and channels = \"cache\"";
+    vec![note.to_owned()]
 }
 
 /// Returns one note for each part of the file's token configuration that has no effect.

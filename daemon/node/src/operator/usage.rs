@@ -2,6 +2,7 @@
 
 use isochrone_command::admin::{HealthLevel, HealthSummary, NamespaceUsage};
 use isochrone_config::{Mode, NamespaceSpec, Retention};
+use isochrone_ident::is_cache_database;
 use isochrone_store::internal::ReplicaStore;
 
 use super::AdminService;
@@ -35,7 +36,13 @@ impl AdminService {
             usage.rejects_when_full = is_pinning || spec.keeping == Retention::Durable;
             usage
         };
-        view.spec.namespaces().map(usage_of).collect()
+        // Most of the default Redis databases are never used.
+        let is_listed = |spec: &&NamespaceSpec| {
+            !is_cache_database(spec.name.as_str())
+                || self.store.has_cached_any_key(&spec.name)
+                || self.local.lookups.of(&spec.name) != (0, 0)
+        };
+        view.namespaces().filter(is_listed).map(usage_of).collect()
     }
 
     /// Warns of a budget that rejects writes when it is used up.

@@ -146,7 +146,7 @@ impl Execution<'_> {
             Box::pin(path.apply_at_homes(&self.batch.database, remote, &mut self.home_locks, now_ms, deadline)).await?;
         }
         for (channel, payload) in outcome.messages {
-            path.publish(&self.batch.database.namespace, channel, payload);
+            path.publish(self.batch.database.channel_namespace(), channel, payload);
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, Refusal};
 use isochrone_gossip::CallError;
-use isochrone_ident::{NodeId, lock};
+use isochrone_ident::{Namespace, NodeId, lock};
 use isochrone_redis::{Protocol, Reply};
 use tokio::time::Instant;
 
@@ -72,7 +72,7 @@ impl RedisPath {
         under_locks: Option<UnderLocks>,
         deadline: Instant,
     ) -> Result<Forwarded, Refusal> {
-        let RedisDatabase { namespace, strong_keys, .. } = &*batch.database;
+        let RedisDatabase { namespace, shared_channels, strong_keys, .. } = &*batch.database;
         let forwarded = ForwardedBatch {
             namespace: namespace.clone(),
             strong_keys: strong_keys.clone(),
@@ -83,9 +83,11 @@ impl RedisPath {
             clock: self.local.stamps.last(),
             flush: self.local.flushes.of(namespace),
         };
-        let request = match under_locks {
-            Some(UnderLocks { locks, now_ms }) => RedisRequest::Commit { locks, now_ms, batch: forwarded },
-            None => RedisRequest::Run(forwarded),
+        let request = match (under_locks, shared_channels) {
+            // A part of a batch has only writes. Its sender publishes the messages.
+            (Some(UnderLocks { locks, now_ms }), _) => RedisRequest::Commit { locks, now_ms, batch: forwarded },
+            (None, Some(channels)) => RedisRequest::RunWithChannels(forwarded, channels.clone()),
+            (None, None) => RedisRequest::Run(forwarded),
         };
         let ticket = self.state.away.ticket();
         if self.local.options.has_planted_bug(Mutation::ResendForwarded) {
@@ -128,10 +130,12 @@ impl RedisPath {
         self: &Arc<Self>,
         from: NodeId,
         forwarded: ForwardedBatch,
+        shared_channels: Option<Namespace>,
         under_locks: Option<UnderLocks>,
         deadline: Instant,
     ) -> ForwardedOutcome {
         let mut database = RedisDatabase::new(0, forwarded.namespace);
+        database.shared_channels = shared_channels;
         database.strong_keys = forwarded.strong_keys;
         let flushes: Vec<_> = forwarded.flush.iter().map(|flush| (database.namespace.clone(), *flush)).collect();
         let is_ready = self.check_ready(&database).await.is_ok()

@@ -418,6 +418,6 @@ impl Keyspace for BatchKeys<'_> {
     }
 
     fn subscriber_count(&self, channel: &[u8]) -> usize {
-        self.router.path.receiver_count(&self.router.database.namespace, channel)
+        self.router.path.receiver_count(self.router.database.channel_namespace(), channel)
     }
 }

@@ -87,8 +87,8 @@ struct KeyRun {
     listed_at: Instant,
 }
 
-/// The next request of an iteration: its cursor, the database's number, and the prefix.
-type NextPage = (u64, u32, Bytes);
+/// The next request of an iteration: its cursor, the database's namespace, and the prefix.
+type NextPage = (u64, Namespace, Bytes);
 
 /// The most recently issued cursors.
 #[derive(Default)]
@@ -147,7 +147,7 @@ impl RedisPath {
         let _turn = if count > READ_AHEAD_KEYS { Some(self.listing_turn(options.deadline).await?) } else { None };
         let after = if cursor == 0 { None } else { Some(self.cursor_position(router.view, cursor).await?) };
         let mut listing = Listing { after: after.clone(), through: after, ..Listing::default() };
-        let mut read_ahead = lock(&self.state.cursors).take_read_ahead(&(cursor, router.database.number, prefix.clone()));
+        let mut read_ahead = lock(&self.state.cursors).take_read_ahead(&(cursor, router.database.namespace.clone(), prefix.clone()));
         let mut left = count.max(1);
         let run = loop {
             // Many clients request only one page.
@@ -182,7 +182,7 @@ impl RedisPath {
             let mut cursors = lock(&self.state.cursors);
             cursors.insert(listing.cursor, through);
             if !run.keys.is_empty() {
-                cursors.keep_read_ahead((listing.cursor, router.database.number, prefix), run);
+                cursors.keep_read_ahead((listing.cursor, router.database.namespace.clone(), prefix), run);
             }
         }
         Ok(listing)

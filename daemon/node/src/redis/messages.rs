@@ -30,6 +30,8 @@ pub(super) enum RedisRequest {
     HandOver(HandOverStep),
     /// Like `Lock`, for keys that the sender deletes. A string or a hash comes as an empty string. Since cluster format 7.
     LockToDelete(LockRequest),
+    /// Like `Run`, in a database that publishes on the channels of this other namespace. Only 0.6.0 and later have such databases.
+    RunWithChannels(ForwardedBatch, Namespace),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

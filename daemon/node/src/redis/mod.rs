@@ -51,7 +51,7 @@ use isochrone_command::internal::{MemoryBudget, RefusedCommands};
 use isochrone_command::{Channels, RedisDatabase, Refusal};
 use isochrone_config::{ByteSize, NamespaceSpec};
 use isochrone_gossip::{Call, CallError, PeerBytes};
-use isochrone_ident::{Key, Namespace, NodeId};
+use isochrone_ident::{Key, Namespace, NodeId, is_cache_database};
 use isochrone_placement::Placement;
 use isochrone_redis::{Limits, ScriptCache};
 use isochrone_replica::Session;
@@ -71,7 +71,7 @@ use self::publish::PeerQueues;
 use self::statistics::DatabaseCounts;
 use self::subscriptions::PeerSubscriptions;
 use self::views::CollectionViews;
-use crate::cluster::format::REDIS_LISTS;
+use crate::cluster::format::{CACHE_DATABASES, REDIS_LISTS};
 use crate::cluster::local::LocalNode;
 use crate::cluster::slot_locks::SlotLocks;
 use crate::cluster::view::ClusterView;
@@ -207,6 +207,10 @@ impl RedisPath {
             let detail = "Redis commands need cluster format 3: upgrade all daemons, and run `isochrone upgrade finish`";
             return Err(Refusal::NotReady { detail: detail.into() });
         }
+        if is_cache_database(database.namespace.as_str()) && !self.local.has_format(CACHE_DATABASES) {
+            let detail = "this database needs cluster format 8: upgrade all daemons, and run `isochrone upgrade finish`";
+            return Err(Refusal::NotReady { detail: detail.into() });
+        }
         let view = self.local.view.load();
         database.namespaces().try_for_each(|ns| spec_of(&view, ns).map(drop))
     }
@@ -235,11 +239,14 @@ impl RedisPath {
     /// Serves [`wire::REDIS`].
     pub(crate) async fn serve(self: &Arc<Self>, from: NodeId, body: &PeerBytes, deadline: Instant) -> Result<Bytes, ExchangeError> {
         Ok(match wire::read(body)? {
-            RedisRequest::Run(batch) => wire::encode(&self.run_forwarded(from, batch, None, deadline).await),
+            RedisRequest::Run(batch) => wire::encode(&self.run_forwarded(from, batch, None, None, deadline).await),
+            RedisRequest::RunWithChannels(batch, channels) => {
+                wire::encode(&self.run_forwarded(from, batch, Some(channels), None, deadline).await)
+            }
             RedisRequest::Lock(request) => wire::encode(&self.grant_locks(from, request, false, deadline).await),
             RedisRequest::LockToDelete(request) => wire::encode(&self.grant_locks(from, request, true, deadline).await),
             RedisRequest::Commit { locks, now_ms, batch } => {
-                wire::encode(&self.run_forwarded(from, batch, Some(UnderLocks { locks, now_ms }), deadline).await)
+                wire::encode(&self.run_forwarded(from, batch, None, Some(UnderLocks { locks, now_ms }), deadline).await)
             }
             RedisRequest::Unlock(locks) => {
                 self.state.granted.take(from, locks);

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use isochrone_command::RedisDatabase;
 use isochrone_command::internal::{KeyCounts, KeyStatistics};
-use isochrone_ident::{Namespace, lock};
+use isochrone_ident::{Namespace, is_cache_database, lock};
+use isochrone_store::internal::ReplicaStore;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -19,6 +20,9 @@ use crate::eventual::count::CountedKeys;
 const QUICK_COUNT: Duration = Duration::from_millis(50);
 /// A slower one is reused for this multiple of the time that it took.
 const REUSE_FACTOR: u32 = 20;
+/// A default database that was found empty is not counted again for this long, unless this daemon stores one of its keys. Most are
+/// never used, and some clients call `INFO` for every page that they serve.
+const UNUSED_REUSE: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Default)]
 struct CountState {
@@ -26,6 +30,8 @@ struct CountState {
     is_running: bool,
     /// Set if the last count was slow.
     reuse_until: Option<Instant>,
+    /// When the last count found no key.
+    found_empty_at: Option<Instant>,
 }
 
 /// The latest count of each database.
@@ -45,8 +51,10 @@ impl RedisPath {
     /// `None` until the first count has finished.
     pub(crate) async fn key_counts(self: &Arc<Self>, database: &Arc<RedisDatabase>) -> Option<KeyCounts> {
         let state = lock(&self.state.database_counts.0).entry((database.number, database.namespace.clone())).or_default().clone();
+        let may_be_unused = is_cache_database(database.namespace.as_str()) && !self.store.has_cached_any_key(&database.namespace);
         let starts = state.send_if_modified(|state| {
-            let is_due = !state.is_running && state.reuse_until.is_none_or(|until| until <= Instant::now());
+            let is_unused = may_be_unused && state.found_empty_at.is_some_and(|at| at.elapsed() < UNUSED_REUSE);
+            let is_due = !is_unused && !state.is_running && state.reuse_until.is_none_or(|until| until <= Instant::now());
             state.is_running |= is_due;
             is_due
         });
@@ -76,6 +84,7 @@ impl RedisPath {
         // A large count slows other work down, and a failed one says nothing about the size.
         let pause = if counts.is_some() { took * REUSE_FACTOR } else { BATCH_TIMEOUT };
         let reuse_until = (took >= QUICK_COUNT / 2).then(|| Instant::now() + pause);
-        state.send_modify(|state| *state = CountState { counts: counts.or(state.counts), is_running: false, reuse_until });
+        let found_empty_at = counts.is_some_and(|counts| counts.keys == 0).then(Instant::now);
+        state.send_modify(|state| *state = CountState { counts: counts.or(state.counts), is_running: false, reuse_until, found_empty_at });
     }
 }

@@ -44,6 +44,11 @@ pub(crate) fn in_script(batch: &mut Batch<'_>, name: &[u8]) -> Failure {
     }
     let outside = find(ONLY_OUTSIDE_SCRIPTS, name).map(|name| (name, format!("ERR unsupported command '{name}': scripts cannot call it")));
     match outside.or_else(|| unsupported_command(name)) {
+        // A script that ignored this error would go on in the wrong database (R10).
+        Some(("select", message)) => {
+            batch.keyspace.report_unsupported("select", &message);
+            Failure::Fatal(message)
+        }
         Some((name, message)) => batch.refuse(name, message),
         None => {
             batch.keyspace.report_unknown(name);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use isochrone_config::{ClusterSpec, Mode};
-use isochrone_ident::{ClusterName, Namespace};
+use isochrone_ident::{ClusterName, Namespace, is_cache_database};
 use toml::{Table, Value};
 
 use crate::cli::failure::{CommandFailure, ExitReason};
@@ -26,7 +26,7 @@ pub(super) fn select_namespaces<T>(
     whose: &str,
 ) -> Result<BTreeMap<Namespace, T>, CommandFailure> {
     if let Some(unknown) = names.iter().find(|name| !all.contains_key(*name)) {
-        let known: Vec<_> = all.keys().map(Namespace::as_str).collect();
+        let known: Vec<_> = all.keys().map(Namespace::as_str).filter(|name| !is_cache_database(name)).collect();
         return Err(CommandFailure::new(
             ExitReason::Absent,
             format!("{whose} has no namespace {unknown}"),

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::future::try_join_all;
 use isochrone_config::Mode;
-use isochrone_ident::Namespace;
+use isochrone_ident::{Namespace, cache_databases, is_cache_database};
 use isochrone_node::backup::{BackupEntry, BackupRecord, BackupStep, ClusterSurvey, PageSource};
 use isochrone_quorum::{SagaId, locks_namespace, sagas_namespace};
 
@@ -38,7 +39,9 @@ pub(super) async fn create(args: &BackupArgs, format: OutputFormat) -> Result<()
     let location = &BackupLocation::open(args.to.as_deref().expect("required without a subcommand"), &args.bucket)?;
     let (daemon, first) = BackupDaemon::connect(&args.daemon).await?;
     let cluster = daemon.identify(&first).await?;
-    let wanted = select_namespaces(modes(&first.cluster_file)?, &args.namespaces, "the cluster")?;
+    let mut existing = modes(&first.cluster_file)?;
+    existing.extend(cache_databases().map(|(_, ns)| (ns, Mode::Eventual)));
+    let wanted = select_namespaces(existing, &args.namespaces, "the cluster")?;
     let ids = catalog::ids(location).await?;
     let base = base(location, &ids, &cluster, args).await?;
     let snapshot = if wanted.values().any(|mode| *mode == Mode::Strong) { Some(daemon.take_snapshot().await?) } else { None };
@@ -146,6 +149,7 @@ impl BackupRun<'_> {
         let sagas = sagas?;
         let survey = if self.wanted.values().any(|mode| *mode == Mode::Eventual) { Some(self.daemon.survey().await?) } else { None };
         if let Some(survey) = &survey {
+            self.skip_unused_databases(&eventual_source(survey)).await?;
             self.save_all(Mode::Eventual, eventual_source(survey)).await?;
         }
         let there = self.location.list("data").await?;
@@ -166,6 +170,20 @@ impl BackupRun<'_> {
             ids.extend(SagaId::of(&saga.place.key).map(|id| id.to_string()));
         }
         Ok(ids)
+    }
+
+    /// Leaves out the default Redis databases that have no keys, unless the command line names them.
+    async fn skip_unused_databases(&mut self, source: &PageSource) -> Result<(), CommandFailure> {
+        let is_optional = |ns: &&Namespace| is_cache_database(ns.as_str()) && !self.args.namespaces.contains(ns);
+        let optional: Vec<Namespace> = self.wanted.keys().filter(is_optional).cloned().collect();
+        let has_keys = async |ns| self.daemon.read(ns, source.clone(), self.args.rate).next().await.map(|first| first.is_some());
+        let used = try_join_all(optional.iter().map(has_keys)).await?;
+        for (ns, is_used) in optional.iter().zip(used) {
+            if !is_used {
+                self.wanted.remove(ns);
+            }
+        }
+        Ok(())
     }
 
     async fn save_all(&mut self, mode: Mode, source: PageSource) -> Result<(), CommandFailure> {

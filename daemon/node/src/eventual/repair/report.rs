@@ -78,7 +78,7 @@ impl AntiEntropy {
     /// Whether this daemon and `peer` both replicate `slot` in some durable namespace.
     fn is_compared(&self, view: &ClusterView, peer: NodeId, slot: Slot) -> bool {
         let needs = |node, ns| view.needs_writes(node, ns, slot);
-        let mut durable = view.spec.namespaces().filter(|spec| spec.keeping == Retention::Durable);
+        let mut durable = view.namespaces().filter(|spec| spec.keeping == Retention::Durable);
         view.members.contains_key(&peer) && durable.any(|spec| needs(self.local.id(), &spec.name) && needs(peer, &spec.name))
     }
 
@@ -91,8 +91,7 @@ impl AntiEntropy {
     pub(super) fn holds(&self, only: Option<&Namespace>, slot: Slot) -> bool {
         let view = self.local.view.load();
         let is_meant = |ns: &Namespace| only.is_none_or(|only| only == ns);
-        view.spec
-            .namespaces()
+        view.namespaces()
             .any(|spec| is_meant(&spec.name) && spec.keeping == Retention::Durable && view.needs_writes(self.local.id(), &spec.name, slot))
     }
 

@@ -102,7 +102,7 @@ impl RepairRun {
         let view = local.view.load();
         let is_meant = |ns: &&Namespace| view.is_evictable(ns) && self.only.as_ref().is_none_or(|only| only == *ns);
         let is_shared = |ns| Slot::all().any(|slot| view.is_full(peer, ns, slot) && view.is_full(local.id(), ns, slot));
-        local.has_cache_rules() && view.spec.namespaces().map(|spec| &spec.name).filter(is_meant).any(is_shared)
+        local.has_cache_rules() && view.namespaces().map(|spec| &spec.name).filter(is_meant).any(is_shared)
     }
 
     async fn compare_caches(&self, peer: NodeId) -> Result<(), ExchangeError> {

@@ -44,6 +44,6 @@ impl RepairScope {
 
     /// Whether there is anything to compare in a slot.
     pub(super) fn is_shared(&self, slot: Slot) -> bool {
-        self.view.spec.namespaces().any(|spec| self.includes(slot, &spec.name))
+        self.view.namespaces().any(|spec| self.includes(slot, &spec.name))
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use isochrone_config::Retention;
 use isochrone_gossip::{Call, Traffic};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId};
@@ -24,6 +24,8 @@ use crate::wire;
 use crate::wire::error::ExchangeError;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// Each compares one kind of record in one namespace. Most are empty, and cost only a round trip.
+const CONCURRENT_COMPARISONS: usize = 32;
 
 /// Why a cache is compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,17 +85,16 @@ impl Revalidation {
         since: Hlc,
     ) -> Result<CacheTally, ExchangeError> {
         let view = self.local.view.load_full();
-        let caches =
-            view.spec.namespaces().filter(|spec| spec.keeping == Retention::Evictable && only.is_none_or(|only| *only == spec.name));
+        let caches = view.namespaces().filter(|spec| spec.keeping == Retention::Evictable && only.is_none_or(|only| *only == spec.name));
+        let queries = caches.flat_map(|spec| Kind::ALL.map(|kind| VersionQuery { ns: spec.name.clone(), kind, after: None, since }));
+        let comparisons: Vec<_> = queries.map(|query| self.compare_pages(peer, query, cause)).collect();
+        let mut tallies = stream::iter(comparisons).buffer_unordered(CONCURRENT_COMPARISONS);
         let mut total = CacheTally::default();
-        for ns in Vec::from_iter(caches.map(|spec| spec.name.clone())) {
-            let kinds = Kind::ALL.map(|kind| self.compare_pages(peer, VersionQuery { ns: ns.clone(), kind, after: None, since }, cause));
-            for tally in try_join_all(kinds).await? {
-                total.compared += tally.compared;
-                total.pulled += tally.pulled;
-                total.pushed += tally.pushed;
-                total.evicted += tally.evicted;
-            }
+        while let Some(tally) = tallies.try_next().await? {
+            total.compared += tally.compared;
+            total.pulled += tally.pulled;
+            total.pushed += tally.pushed;
+            total.evicted += tally.evicted;
         }
         self.store.sync().await?;
         tracing::info!(%peer, ?cause, pulled = total.pulled, evicted = total.evicted, "revalidated the cache");

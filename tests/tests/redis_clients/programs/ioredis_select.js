@@ -1,0 +1,10 @@
+// Usage: node ioredis_select.js PORT DATABASE
+// Reads a key. ioredis reports a failed SELECT only as an event, which applications log and ignore.
+const Redis = require("ioredis");
+
+const redis = new Redis({ host: "127.0.0.1", port: Number(process.argv[2]), db: Number(process.argv[3]), retryStrategy: null });
+redis.on("error", () => {});
+redis
+  .get("user")
+  .then(console.log, (error) => console.log(`exception: ${error.message}`))
+  .finally(() => redis.disconnect());
