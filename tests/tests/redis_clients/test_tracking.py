@@ -36,6 +36,9 @@ def test_a_key_is_invalidated_when_it_expires_and_when_its_database_is_flushed(o
     with tracking(own_regions[0], CACHE) as (reader, invalidation):
         assert reader.call("GET", key) == b"short"
         assert invalidation() == [key.encode()]
+        # That may have been the invalidation of the SET, which can arrive after the read. The expiry must then bring another.
+        if reader.call("GET", key) == b"short":
+            assert invalidation() == [key.encode()]
         assert reader.call("GET", key) is None
         own_regions[2].client().flushdb()
         assert invalidation() is None
@@ -99,7 +102,8 @@ def test_subscribers_are_counted_in_the_whole_cluster(neighbours, key):
         far.call("SUBSCRIBE", key)
         eventually(lambda: client.publish(key, "later"), 3)
         assert client.pubsub_numsub(key) == [(key.encode(), 2)]
-        assert neighbours[3].client().pubsub_channels(f"{key}*") == [key.encode()]
+        # Each region learns of a subscription on its own stream.
+        eventually(lambda: neighbours[3].client().pubsub_channels(f"{key}*"), [key.encode()])
     eventually(lambda: client.publish(key, "gone"), 0)
 
 
