@@ -48,7 +48,7 @@ impl NodeSettings {
     /// # Errors
     /// [`Problems`]: every error in every layer, each with its location.
     pub fn load(file: Option<&Path>, env: impl Iterator<Item = (String, String)>, flags: &[(String, String)]) -> Result<Loaded, Problems> {
-        load_file(Vec::new(), file, env, flags)
+        load_file(Vec::new(), file, env.collect(), flags)
     }
 
     /// Like [`NodeSettings::load`], but the defaults of the memory budgets suit a process that may use `memory_bytes`.
@@ -61,7 +61,7 @@ impl NodeSettings {
         flags: &[(String, String)],
         memory_bytes: u64,
     ) -> Result<Loaded, Problems> {
-        load_file(machine_defaults(memory_bytes), file, env, flags)
+        load_file(machine_defaults(memory_bytes), file, env.collect(), flags)
     }
 
     /// Like [`NodeSettings::load`], but takes the file's text. `path` is used in errors, and relative paths are resolved against its
@@ -75,14 +75,15 @@ impl NodeSettings {
         env: impl Iterator<Item = (String, String)>,
         flags: &[(String, String)],
     ) -> Result<Loaded, Problems> {
-        load_layers(Vec::new(), Some((path, text)), env, flags)
+        load_layers(Vec::new(), Some((path, text)), env.collect(), flags)
     }
 }
 
+/// It is not generic, so that its large deserializer is compiled once, and in this crate.
 fn load_file(
     defaults: Vec<ParsedSource>,
     file: Option<&Path>,
-    env: impl Iterator<Item = (String, String)>,
+    env: Vec<(String, String)>,
     flags: &[(String, String)],
 ) -> Result<Loaded, Problems> {
     let Some(path) = file else { return load_layers(defaults, None, env, flags) };
@@ -94,14 +95,14 @@ fn load_file(
 fn load_layers(
     defaults: Vec<ParsedSource>,
     file: Option<(&Path, &str)>,
-    env: impl Iterator<Item = (String, String)>,
+    env: Vec<(String, String)>,
     flags: &[(String, String)],
 ) -> Result<Loaded, Problems> {
     let mut sources = defaults;
     if let Some((path, text)) = file {
         sources.extend(split_repeated_tables(text).map(|layer| read_file(&NODE, &layer, path, SecretFiles::Follow)));
     }
-    sources.extend(read_env(&NODE, env));
+    sources.extend(read_env(&NODE, env.into_iter()));
     sources.extend(read_flags(&NODE, flags));
     let mut merged = merge(&NODE, sources);
     merged.complete(&NODE, file.map(|(path, _)| path));

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use isochrone_ident::{Incarnation, NodeId, Region, lock};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -63,25 +64,27 @@ impl Mesh {
     ///
     /// # Errors
     /// [`StartError`] if the certificates or the advertised address are invalid, or the listen address cannot be bound.
-    pub async fn start(
+    pub fn start(
         options: MeshOptions,
         sockets: Arc<dyn Sockets>,
         service: Arc<dyn Service>,
         admission: Arc<dyn Admission>,
-    ) -> Result<Self, StartError> {
-        let core = Arc::new(build(options, sockets, service, admission)?);
-        tokio::spawn(driver::accept(core.clone()));
-        tokio::spawn(driver::run(core.clone()));
-        for seed in &core.options.seeds {
-            tokio::spawn(dial::seed(core.clone(), seed.clone()));
-        }
-        if core.options.watch
-            && let Err(error) = reload::watch(&core)
-        {
-            warn!(%error, "cannot watch the certificate files; they are reloaded only on request");
-        }
-        info!(me = %core.me.identity, address = core.me.address, "listening for peers");
-        Ok(Self { core })
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(async move {
+            let core = Arc::new(build(options, sockets, service, admission)?);
+            tokio::spawn(driver::accept(core.clone()));
+            tokio::spawn(driver::run(core.clone()));
+            for seed in &core.options.seeds {
+                tokio::spawn(dial::seed(core.clone(), seed.clone()));
+            }
+            if core.options.watch
+                && let Err(error) = reload::watch(&core)
+            {
+                warn!(%error, "cannot watch the certificate files; they are reloaded only on request");
+            }
+            info!(me = %core.me.identity, address = core.me.address, "listening for peers");
+            Ok(Self { core })
+        })
     }
 
     /// The profile that this daemon sends to its peers.

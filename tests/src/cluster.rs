@@ -1,4 +1,4 @@
-//! One simulated host: a whole daemon on simulated disks, its local clients, and the task that reports its state.
+//! One host of a generated run: a whole daemon, its local clients, and the task that reports its state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,25 +8,22 @@ use futures_util::future::OptionFuture;
 use isochrone_config::{ClusterSpec, OriginSpec};
 use isochrone_edge::caches::CacheHook;
 use isochrone_edge::{Api, Auth, Backend, DepartureOrder, EdgeLimits, LifecycleOperator, Operator};
-use isochrone_gossip::certs;
-use isochrone_gossip::{Credentials, MeshOptions, PeerIdentity};
-use isochrone_ident::{Namespace, NodeId, Slot};
-use isochrone_node::{Environment, Hooks, Node, NodeOptions, NodeParts, OriginHook, SteadyClock, WallClock};
-use isochrone_placement::Capacity;
+use isochrone_ident::{Namespace, Slot};
+use isochrone_node::{Node, NodeParts, OriginHook};
 use isochrone_proxy::Proxy;
 use isochrone_proxy::cluster::ClusterOptions;
-use isochrone_replica::{DigestKey, Record, State};
-use isochrone_store::{Driver, Medium, Store, StoreOptions, StrongOptions, StrongStore};
+use isochrone_replica::{Record, State};
+use isochrone_simulator::host::{node_id, parts, record_fatal, start};
+use isochrone_simulator::world::World;
+use isochrone_simulator::world::{HostCommand, elapsed};
+use isochrone_store::Store;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::clients::{bank, local, request_queue, strong, unique_keys, watching};
-use crate::clocks::EPOCH;
 use crate::model::typed::TypedKey;
-use crate::net::{PORT, TurmoilSockets};
 use crate::proxy::site::{self, SiteClient};
 use crate::redis;
-use crate::shape::Shape;
-use crate::shared::{HostCommand, Report, Shared, Stage, StoredRecord, elapsed, lock};
+use crate::shared::{Report, Shared, Stage, StoredRecord, lock};
 
 /// A namespace with two replicas.
 pub const PAIR: &str = "pair";
@@ -37,8 +34,6 @@ pub const CLUSTER_FILE: &str =
 const REPORT_EVERY: Duration = Duration::from_millis(250);
 /// The drain timeout at shutdown. It is short enough that some requests are aborted.
 const DRAIN: Duration = Duration::from_millis(200);
-/// How long a simulated sync takes.
-const SYNC: Duration = Duration::from_millis(1);
 
 /// The defaults of `[proxy.cluster]`.
 const CLUSTER_OPTIONS: ClusterOptions = ClusterOptions {
@@ -51,17 +46,6 @@ const CLUSTER_OPTIONS: ClusterOptions = ClusterOptions {
     refreshes: 64,
     hot_hits: 8,
 };
-
-fn identity(shape: &Shape, n: usize, disks_lost: usize) -> PeerIdentity {
-    let place = &shape.nodes[n];
-    PeerIdentity { cluster: shape.cluster.clone(), region: place.region.clone(), node: node_id(shape, n, disks_lost) }
-}
-
-/// The id of node `n` after `disks_lost` disk replacements. A node with a new disk is a new member with its own certificate (Q15).
-#[must_use]
-pub fn node_id(shape: &Shape, n: usize, disks_lost: usize) -> NodeId {
-    NodeId(shape.nodes[n].node.0 ^ (disks_lost as u128) << 64)
-}
 
 /// Runs a host from boot until it crashes. Startup failures and fatal errors are recorded in [`Shared::fatal`].
 ///
@@ -137,23 +121,11 @@ async fn wait_to_join(shared: &Shared) {
     }
 }
 
-fn record_fatal(shared: &Shared, me: usize, reason: String) {
-    lock(&shared.fatal)[me].get_or_insert(reason);
-}
-
-/// Starts a host's daemon on its current disks.
-///
-/// # Errors
-/// The reason why it did not start.
-pub async fn start(shared: &Arc<Shared>, me: usize) -> Result<Node, String> {
-    Box::pin(Node::start(parts(shared, me).await?)).await.map_err(|e| e.to_string())
-}
-
 async fn start_as_planned(shared: &Arc<Shared>, me: usize) -> Result<(Node, Option<SiteClient>), String> {
     if !shared.has_proxies {
-        return Ok((start(shared, me).await?, None));
+        return Ok((start(&shared.world, me).await?, None));
     }
-    let parts = parts(shared, me).await?;
+    let parts = parts(&shared.world, me).await?;
     let proxy = Arc::new(site::proxy(shared, me, Arc::clone(&parts.environment.wall)));
     Ok((start_with_proxy(parts, &proxy).await?, Some(SiteClient { shared: Arc::clone(shared), proxy, me })))
 }
@@ -184,129 +156,8 @@ impl OriginHook for ProxyOrigins {
     }
 }
 
-/// Opens the socket and the disks of a host.
-pub(crate) async fn parts(shared: &Arc<Shared>, me: usize) -> Result<NodeParts, String> {
-    let sockets = TurmoilSockets::bind(shared, me).await.map_err(|e| format!("the socket: {e}"))?;
-    let disks = lock(&shared.disks)[me].clone();
-    let clock = SteadyClock::new(shared.wall(me));
-    let environment = environment(shared, me, clock.wall());
-    let store =
-        Store::open(Medium::Simulated(disks.store), store_options(&environment, shared, me)).map_err(|e| format!("the store: {e}"))?;
-    let mut builder = redb::Builder::new();
-    builder.set_cache_size(4 << 20);
-    let council = builder.create_with_backend(disks.council.backend()).map_err(|e| format!("the council's store: {e}"))?;
-    let strong = strong_options(&environment);
-    let shared_clone = Arc::clone(shared);
-    let leave = Box::new(move || lock(&shared_clone.commands)[me] = HostCommand::Stop);
-    Ok(NodeParts {
-        identity: identity(&shared.shape, me, shared.disks_lost_by(me)),
-        zone: None,
-        capacity: Capacity::new(100).map_err(|e| e.to_string())?,
-        store,
-        strong: Box::new(move |member| StrongStore::open(Medium::Simulated(disks.strong), member, strong)),
-        council,
-        mesh: mesh(shared, me, environment.seed),
-        sockets: Arc::new(sockets),
-        hooks: Hooks { clock: Some(clock), leave, ..Hooks::default() },
-        council_options: Box::new(|options| options.snapshot_every = 16),
-        options: options(shared, me),
-        environment,
-    })
-}
-
-fn environment(shared: &Arc<Shared>, me: usize, wall: WallClock) -> Environment {
-    let shared_clone = Arc::clone(shared);
-    Environment {
-        wall,
-        seed: shared.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)
-            ^ me as u64
-            ^ (shared.disks_lost_by(me) as u64) << 32
-            ^ lock(&shared.wipes)[me] << 40,
-        on_fatal: Arc::new(move |reason| record_fatal(&shared_clone, me, reason)),
-    }
-}
-
-fn strong_options(environment: &Environment) -> StrongOptions {
-    StrongOptions {
-        disk_bytes_max: 64 << 20,
-        memory_bytes_max: 4 << 20,
-        seed: environment.seed,
-        ..StrongOptions::new(Driver::Task { sync_latency: SYNC }, Arc::clone(&environment.on_fatal))
-    }
-}
-
-fn store_options(environment: &Environment, shared: &Shared, me: usize) -> StoreOptions {
-    let (evictable, durable) = lock(&shared.budgets).get(&me).copied().unwrap_or((16 << 20, 48 << 20));
-    let driver = Driver::Task { sync_latency: SYNC };
-    StoreOptions {
-        memory_bytes_max: 16 << 20,
-        disk_bytes_max: evictable + durable,
-        evictable_bytes_max: evictable,
-        digest_key: Some(DigestKey::of(&shared.shape.cluster)),
-        seed: environment.seed,
-        ..StoreOptions::new(driver, Arc::clone(&environment.wall), Arc::clone(&environment.on_fatal))
-    }
-}
-
-type MakeMesh = Box<dyn FnOnce(isochrone_ident::StoreId, isochrone_ident::Incarnation) -> MeshOptions + Send>;
-
-fn mesh(shared: &Arc<Shared>, me: usize, seed: u64) -> MakeMesh {
-    let (shared, seeds) = (Arc::clone(shared), seeds(shared, me));
-    Box::new(move |store, incarnation| {
-        let disks_lost = shared.disks_lost_by(me);
-        let identity = identity(&shared.shape, me, disks_lost);
-        let own = certs::issue_node(&shared.authority, &identity, &[], EPOCH, *lock(&shared.certificate_expiry)).expect("the CA is valid");
-        let credentials = Credentials::Memory { own, authorities: shared.authority.certificate.clone() };
-        let mut mesh = MeshOptions {
-            advertise: Some(address(&shared.shape, me)),
-            seeds,
-            renewal: lock(&shared.renewals).get(&me).cloned(),
-            ..MeshOptions::new(identity, credentials, store, incarnation, shared.wall(me), seed)
-        };
-        mesh.bounds.frame_bytes_max = options(&shared, me).frame_bytes;
-        mesh
-    })
-}
-
-fn address(shape: &Shape, n: usize) -> String {
-    format!("{}:{PORT}", shape.nodes[n].name)
-}
-
-/// The bootstrap node has no seeds. The others join through it and through their predecessor. A node with a new disk uses all other nodes.
-fn seeds(shared: &Shared, me: usize) -> Vec<String> {
-    let through = match (me, shared.disks_lost_by(me)) {
-        (0, 0) => Vec::new(),
-        (_, 0) => vec![0, me - 1],
-        _ => (0..shared.shape.nodes.len()).filter(|&n| n != me).collect(),
-    };
-    let through = lock(&shared.joins).get(&me).cloned().unwrap_or(through);
-    through.into_iter().map(|n| address(&shared.shape, n)).collect()
-}
-
-fn options(shared: &Shared, me: usize) -> NodeOptions {
-    let width = ClusterSpec::parse(&shared.cluster_file, "cluster.toml").map_or(3, |spec| spec.replica_width());
-    let mut options = NodeOptions {
-        join: seeds(shared, me),
-        cluster_file: shared.cluster_file.clone(),
-        cluster_width: width,
-        // A sweep takes 1.6 s at the first three daemons, and 6.4 or 12.8 s at the others. Those therefore still hold records after the
-        // first three have collected the tombstones.
-        sweep: (Duration::from_millis(200), if me < 3 { 512 } else { 64 << (me % 2) }),
-        mutation: shared.mutation,
-        ..NodeOptions::default()
-    };
-    options.repair.interval = (Duration::from_secs(2), Duration::from_secs(4));
-    if let Some(bytes) = shared.hint_bytes {
-        options.hints.bytes_max = bytes;
-    }
-    if let Some(tune) = shared.tune {
-        tune(&mut options);
-    }
-    options
-}
-
-pub(crate) fn api_of(shared: &Arc<Shared>, me: usize, node: &Node) -> Api {
-    Api::new(Arc::new(node.clone()) as Arc<dyn Backend>, Arc::new(Auth::none()), EdgeLimits::default(), shared.wall(me))
+pub(crate) fn api_of(world: &World, me: usize, node: &Node) -> Api {
+    Api::new(Arc::new(node.clone()) as Arc<dyn Backend>, Arc::new(Auth::none()), EdgeLimits::default(), world.wall(me))
 }
 
 /// Periodically reports the daemon's state, and runs each stage's one-time work for this host.

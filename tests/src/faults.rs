@@ -2,13 +2,9 @@
 
 use std::time::Duration;
 
+use isochrone_simulator::shape::Shape;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-
-use crate::shape::Shape;
-
-/// Seeds from here on also lose disks, and limit hints so much that unreachable replicas lapse (E5). They are meant for long runs.
-pub const DISK_LOSS_SEED_MIN: u64 = 100;
 
 /// Seeds from here on also slow a daemon's links down by up to a second, and set a clock an hour ahead.
 pub const SEVERE_SEED_MIN: u64 = 2_000;
@@ -118,7 +114,7 @@ pub fn generate(seed: u64, shape: &Shape, time: Duration) -> Vec<Planned> {
         })
         .collect();
     // At most one disk is lost, because no cluster survives the loss of all of them.
-    if seed >= DISK_LOSS_SEED_MIN && rng.random_ratio(1, 3) {
+    if seed >= isochrone_simulator::world::LOSS_SEED_MIN && rng.random_ratio(1, 3) {
         let initial = (0..shape.nodes.len()).filter(|&n| shape.is_initial(n)).count();
         let (at, lasts) = (time.mul_f64(rng.random_range(0.1..0.7)), Duration::from_millis(rng.random_range(500..4_000)));
         planned.push(Planned { at, lasts, fault: Fault::LoseDisk { node: rng.random_range(0..initial) } });

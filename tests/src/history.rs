@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use isochrone_ident::{Namespace, Version};
+use isochrone_simulator::world::elapsed;
 
-use crate::shared::elapsed;
 use crate::violation::{RunViolation, ViolationKind};
 
 /// A namespace and a key.

@@ -10,19 +10,18 @@
 //!   oracle <── client histories, and the final state of the stores
 //! ```
 //!
+//! The machines themselves are those of [`isochrone_simulator`].
+//!
 //! A run has two phases. While faults are injected, every response is checked for safety. Then all faults are healed, and the cluster must
 //! converge within a bound of virtual time: equal replicas, no backlog, and all tombstones collected. A run uses one thread and depends
 //! only on its seed, so running it again gives the same trace.
 
-pub mod cache;
 pub mod clients;
-pub mod clocks;
 pub mod cluster;
 mod daemon_binary;
 pub mod faults;
 pub mod history;
 pub mod model;
-pub mod net;
 pub mod oracle;
 pub mod process;
 pub mod proxy;
@@ -30,10 +29,9 @@ pub mod redis;
 pub mod run;
 pub mod scenario;
 pub mod seeds;
-pub mod shape;
 pub mod shared;
+pub mod soak;
 pub mod tls_client;
-pub mod trace;
 pub mod upgrade;
 pub mod violation;
 

@@ -114,7 +114,7 @@ fn are_equal(shared: &Shared, holders: &BTreeMap<usize, StoredRecord>, wanted: u
     let Some(first) = records.next() else { return true };
     let Ok(all) = records.try_fold(first, Record::merge) else { return false };
     let keeps = |n: usize, held: &StoredRecord| {
-        let own = crate::cluster::node_id(&shared.shape, n, shared.disks_lost_by(n));
+        let own = isochrone_simulator::host::node_id(&shared.shape, n, shared.disks_lost_by(n));
         held.record.as_typed().is_some_and(|typed| typed.has_dots_of(own))
     };
     let equal = holders.values().filter(|held| held.record.state == all.state).count();

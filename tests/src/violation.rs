@@ -3,7 +3,9 @@
 use std::fmt;
 use std::sync::Mutex;
 
-use crate::shared::{elapsed, lock};
+use isochrone_simulator::world::elapsed;
+
+use crate::shared::lock;
 
 /// The guarantee that was violated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use isochrone_config::AcmeSpec;
 use isochrone_ident::lock;
 use isochrone_tls::{Certificate, map_in_parallel};
@@ -121,35 +122,37 @@ impl AcmeService {
     }
 
     /// Reads and renews names as they become due. It never returns. Dropping it stops all work.
-    pub async fn run(self: Arc<Self>) {
-        let (mut reads, mut orders) = (JoinSet::new(), JoinSet::new());
-        let new_orders = Arc::new(Semaphore::new(NEW_ORDERS_MAX));
-        loop {
-            let now = self.shared.now();
-            self.shared.tls.expire_challenges(now);
-            let next = {
-                let mut schedule = lock(&self.schedule);
-                while let Some(settings) = schedule.settings.clone().filter(|_| reads.len() < READS_MAX)
-                    && let Some(name) = schedule.next_due(now)
-                {
-                    reads.spawn(Arc::clone(&self).check(name, settings));
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let (mut reads, mut orders) = (JoinSet::new(), JoinSet::new());
+            let new_orders = Arc::new(Semaphore::new(NEW_ORDERS_MAX));
+            loop {
+                let now = self.shared.now();
+                self.shared.tls.expire_challenges(now);
+                let next = {
+                    let mut schedule = lock(&self.schedule);
+                    while let Some(settings) = schedule.settings.clone().filter(|_| reads.len() < READS_MAX)
+                        && let Some(name) = schedule.next_due(now)
+                    {
+                        reads.spawn(Arc::clone(&self).check(name, settings));
+                    }
+                    while let Some(settings) = schedule.settings.clone().filter(|_| orders.len() < ORDERS_MAX)
+                        && let Ok(permit) = Arc::clone(&new_orders).try_acquire_owned()
+                        && let Some(name) = schedule.waiting.pop_front()
+                    {
+                        orders.spawn(Arc::clone(&self).renew_with_permit(name, settings, permit));
+                    }
+                    schedule.timers.first().map(|(at, _)| *at).filter(|at| *at > now)
+                };
+                tokio::select! {
+                    biased;
+                    Some(_) = reads.join_next() => self.progress.notify_waiters(),
+                    Some(_) = orders.join_next() => {}
+                    () = self.wake.notified() => {}
+                    () = sleep(next.map_or(SLEEP_MAX, |at| Duration::from_secs((at - now).unsigned_abs()).min(SLEEP_MAX))) => {}
                 }
-                while let Some(settings) = schedule.settings.clone().filter(|_| orders.len() < ORDERS_MAX)
-                    && let Ok(permit) = Arc::clone(&new_orders).try_acquire_owned()
-                    && let Some(name) = schedule.waiting.pop_front()
-                {
-                    orders.spawn(Arc::clone(&self).renew_with_permit(name, settings, permit));
-                }
-                schedule.timers.first().map(|(at, _)| *at).filter(|at| *at > now)
-            };
-            tokio::select! {
-                biased;
-                Some(_) = reads.join_next() => self.progress.notify_waiters(),
-                Some(_) = orders.join_next() => {}
-                () = self.wake.notified() => {}
-                () = sleep(next.map_or(SLEEP_MAX, |at| Duration::from_secs((at - now).unsigned_abs()).min(SLEEP_MAX))) => {}
             }
-        }
+        })
     }
 
     /// Reads a name's record, installs its certificate, and queues the name if something is due.
@@ -226,26 +229,28 @@ impl AcmeService {
     }
 
     /// Gets a certificate for a client's SNI name, if it is allowed on demand. Returns when there is one, or when an attempt has failed.
-    pub async fn obtain(&self, name: &str) {
-        if !is_dns_name(name) || !self.shared.cluster.is_on_demand(name) {
-            return;
-        }
-        let is_known = lock(&self.schedule).names.contains_key(name);
-        if !is_known && !self.admit(name).await {
-            return;
-        }
-        loop {
-            let progress = self.progress.notified();
-            {
-                let mut schedule = lock(&self.schedule);
-                let Some(state) = schedule.names.get_mut(name) else { return };
-                state.is_requested = true;
-                if state.installed.is_some() || state.record.failure.is_some() || state.problem.is_some() {
-                    return;
-                }
+    pub fn obtain<'a>(&'a self, name: &'a str) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            if !is_dns_name(name) || !self.shared.cluster.is_on_demand(name) {
+                return;
             }
-            progress.await;
-        }
+            let is_known = lock(&self.schedule).names.contains_key(name);
+            if !is_known && !self.admit(name).await {
+                return;
+            }
+            loop {
+                let progress = self.progress.notified();
+                {
+                    let mut schedule = lock(&self.schedule);
+                    let Some(state) = schedule.names.get_mut(name) else { return };
+                    state.is_requested = true;
+                    if state.installed.is_some() || state.record.failure.is_some() || state.problem.is_some() {
+                        return;
+                    }
+                }
+                progress.await;
+            }
+        })
     }
 
     async fn admit(&self, name: &str) -> bool {
@@ -278,36 +283,40 @@ impl AcmeService {
     }
 
     /// Handles another daemon's message. `None` if it is not understood.
-    pub async fn handle_message(&self, message: &[u8]) -> Option<Bytes> {
-        match serde_json::from_slice(message).ok()? {
-            PeerMessage::SealKeys { keys } => return Some(encode(&self.shared.keys.merge(keys).await)),
-            PeerMessage::Challenges { challenges } => {
-                challenges.iter().try_for_each(|response| response.install(&self.shared.tls, self.shared.now())).ok()?;
-            }
-            PeerMessage::Changed { name } => {
-                if is_dns_name(&name) && self.shared.cluster.is_on_demand(&name) {
-                    self.adopt(&name);
+    pub fn handle_message<'a>(&'a self, message: &'a [u8]) -> BoxFuture<'a, Option<Bytes>> {
+        Box::pin(async move {
+            match serde_json::from_slice(message).ok()? {
+                PeerMessage::SealKeys { keys } => return Some(encode(&self.shared.keys.merge(keys).await)),
+                PeerMessage::Challenges { challenges } => {
+                    challenges.iter().try_for_each(|response| response.install(&self.shared.tls, self.shared.now())).ok()?;
                 }
-                lock(&self.schedule).check_now(&name);
-                self.wake.notify_one();
+                PeerMessage::Changed { name } => {
+                    if is_dns_name(&name) && self.shared.cluster.is_on_demand(&name) {
+                        self.adopt(&name);
+                    }
+                    lock(&self.schedule).check_now(&name);
+                    self.wake.notify_one();
+                }
             }
-        }
-        Some(Bytes::new())
+            Some(Bytes::new())
+        })
     }
 
     /// Orders a new certificate for a name now, whatever the back-offs. Returns false if the name has none from ACME.
     ///
     /// # Errors
     /// If the request cannot be recorded.
-    pub async fn renew_now(&self, name: &str) -> Result<bool, StoreError> {
-        if !lock(&self.schedule).names.contains_key(name) {
-            return Ok(false);
-        }
-        self.shared.force(name).await?;
-        lock(&self.schedule).names.get_mut(name).into_iter().for_each(|state| (state.record.failure, state.problem) = (None, None));
-        lock(&self.schedule).check_now(name);
-        self.wake.notify_one();
-        Ok(true)
+    pub fn renew_now<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<bool, StoreError>> {
+        Box::pin(async move {
+            if !lock(&self.schedule).names.contains_key(name) {
+                return Ok(false);
+            }
+            self.shared.force(name).await?;
+            lock(&self.schedule).names.get_mut(name).into_iter().for_each(|state| (state.record.failure, state.problem) = (None, None));
+            lock(&self.schedule).check_now(name);
+            self.wake.notify_one();
+            Ok(true)
+        })
     }
 
     /// All names in order.

@@ -162,21 +162,27 @@ impl Council {
     ///
     /// # Errors
     /// [`StartError`]. No task is running then.
-    pub async fn start(options: CouncilOptions, storage: redb::Database, wire: Arc<dyn Wire>) -> Result<Self, StartError> {
-        let meters = CouncilMeters::new();
-        let journal = RaftJournal::open(storage, options.on_fatal.clone(), meters.clone())?;
-        let first = ClusterState::new(options.cluster.clone());
-        let (machine, published) = CouncilMachine::open(&journal, meters.clone(), first)?;
-        let sender =
-            CouncilSender { wire, store: options.me.store, published: published.clone(), observations: Arc::clone(&options.observations) };
-        let config = Arc::new(engine_config(&options)?);
-        let start = CouncilRaft::new(options.me.node, config, sender.clone(), LogStore::new(journal), machine);
-        let raft = Box::pin(start).await.map_err(|e| StartError::Engine(e.to_string()))?;
-        if let Err(error) = check_cluster(&options, &published.state()) {
-            let _ = raft.shutdown().await; // nothing was started yet that could have failed
-            return Err(error);
-        }
-        Ok(Self::launch(options, raft, sender, meters))
+    pub fn start(options: CouncilOptions, storage: redb::Database, wire: Arc<dyn Wire>) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(async move {
+            let meters = CouncilMeters::new();
+            let journal = RaftJournal::open(storage, options.on_fatal.clone(), meters.clone())?;
+            let first = ClusterState::new(options.cluster.clone());
+            let (machine, published) = CouncilMachine::open(&journal, meters.clone(), first)?;
+            let sender = CouncilSender {
+                wire,
+                store: options.me.store,
+                published: published.clone(),
+                observations: Arc::clone(&options.observations),
+            };
+            let config = Arc::new(engine_config(&options)?);
+            let start = CouncilRaft::new(options.me.node, config, sender.clone(), LogStore::new(journal), machine);
+            let raft = Box::pin(start).await.map_err(|e| StartError::Engine(e.to_string()))?;
+            if let Err(error) = check_cluster(&options, &published.state()) {
+                let _ = raft.shutdown().await; // nothing was started yet that could have failed
+                return Err(error);
+            }
+            Ok(Self::launch(options, raft, sender, meters))
+        })
     }
 
     fn launch(options: CouncilOptions, raft: CouncilRaft, sender: CouncilSender, meters: CouncilMeters) -> Self {
@@ -384,10 +390,12 @@ impl Council {
     ///
     /// # Errors
     /// The reason why the message was rejected. It had no effect.
-    pub async fn handle(&self, from: NodeId, body: Bytes) -> Result<Bytes, String> {
-        let request = self.admit(from, &body)?;
-        let response = Box::pin(self.dispatch(from, request)).await?;
-        encode_response(&response).map(Bytes::from).map_err(|e| e.to_string())
+    pub fn handle(&self, from: NodeId, body: Bytes) -> BoxFuture<'_, Result<Bytes, String>> {
+        Box::pin(async move {
+            let request = self.admit(from, &body)?;
+            let response = Box::pin(self.dispatch(from, request)).await?;
+            encode_response(&response).map(Bytes::from).map_err(|e| e.to_string())
+        })
     }
 
     fn header(&self) -> CouncilHeader {

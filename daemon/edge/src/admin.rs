@@ -21,19 +21,20 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, Stream};
 use http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, IF_MATCH};
 use http::{HeaderValue, Method, Request, Response, StatusCode, request};
+use isochrone_http::limits::EdgeLimits;
 use isochrone_ident::{NodeId, WallMicros};
+use isochrone_listener::auth::{Auth, ClientIdentity, Right};
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::api::{WallClock, check_host, check_origin, check_size, identify, json_line, whole, without_body};
-use crate::auth::{Auth, ClientIdentity, Right, StreamGuard};
+use crate::auth::StreamGuard;
 use crate::body::ResponseBody;
 use crate::budget::BodyBudget;
 use crate::connection::RequestHandler;
 use crate::headers;
-use crate::limits::EdgeLimits;
 use crate::meter::RequestMeter;
 use crate::operator::{ApplyRequest, Operator, RepairProgress, RepairRequest};
 use crate::path::QueryParameters;
@@ -228,7 +229,7 @@ impl Admin {
     /// Creates the admin API for a daemon, using the system clock.
     #[must_use]
     pub fn new(operator: Arc<dyn Operator>, auth: Arc<Auth>, limits: EdgeLimits, metrics: RenderMetrics) -> Self {
-        Self::with_sites(operator, None, auth, limits, metrics, Arc::new(crate::system_clock::now))
+        Self::with_sites(operator, None, auth, limits, metrics, Arc::new(isochrone_http::system_clock::now))
     }
 
     /// Like [`Admin::new`], with a given clock and, if the daemon is a caching proxy, its sites.

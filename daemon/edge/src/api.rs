@@ -31,25 +31,29 @@ use futures_util::future::BoxFuture;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, ORIGIN};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, request};
 use isochrone_command::{Backend, Level, Mode, NamespaceView, Refusal, SessionToken};
+use isochrone_http::fragment;
+use isochrone_http::http1::put_decimal;
+use isochrone_http::limits::EdgeLimits;
+use isochrone_http::sendfile::Files;
 pub use isochrone_ident::WallClock;
 use isochrone_ident::{Namespace, WallMicros};
+use isochrone_listener::auth::{Auth, ClientIdentity, Right, TokenRejection};
+use isochrone_listener::meter::refused;
 use tokio::time::{Instant, timeout_at};
 
-use crate::auth::{Auth, ClientIdentity, Right, TokenRejection, UnknownClient};
+use crate::auth::UnknownClient;
 use crate::body::ResponseBody;
 use crate::budget::{BodyBudget, SMALL_BYTES};
 use crate::headers::{self, ISOCHRONE_SESSION};
 use crate::host::{has_valid_host, host_name, is_private_name};
-use crate::limits::EdgeLimits;
-use crate::meter::{RequestInFlight, RequestMeter, refused};
+use crate::meter::{RequestInFlight, RequestMeter};
 use crate::outgoing_budget::OutgoingBudget;
 use crate::problem::{ApiProblem, Kind, explain};
 use crate::route::{ApiRoute, ROUTES, RouteId, RouteOperation, resolve};
-use crate::sendfile::Files;
 use crate::survey::{ClusterSurvey, SurveyRoutes};
 use crate::trace::RequestTracer;
 use crate::upload::RequestBody;
-use crate::{cors, fragment, openapi, path::QueryParameters};
+use crate::{cors, openapi, path::QueryParameters};
 
 pub(crate) use saga::PAGE as SAGA_PAGE;
 
@@ -156,8 +160,8 @@ impl Api {
         if !has_valid_host(&request) {
             return invalid_host().into_response();
         }
-        if fragment::is_marked(request.headers()) {
-            return fragment::refusal().into_response();
+        if fragment::has_fragment(request.headers()) {
+            return crate::problem::fragment_in_target().into_response();
         }
         match self.try_fast_path(&mut request) {
             Some(response) => response,
@@ -342,12 +346,12 @@ async fn within<T>(deadline: Instant, work: BoxFuture<'_, Result<T, Refusal>>, t
 
 /// Authenticates a request by its headers, or returns a 401 problem.
 pub(crate) async fn identify(auth: &Auth, headers: &HeaderMap) -> Result<ClientIdentity, ApiProblem> {
-    let unknown = match auth.identify(headers) {
+    let unknown = match crate::auth::identify(auth, headers) {
         Ok(identity) => return Ok(identity),
         Err(unknown) => unknown,
     };
     let mut problem = ApiProblem::unauthenticated(unknown == UnknownClient::Wrong);
-    match Box::pin(auth.verify(headers)).await {
+    match Box::pin(crate::auth::verify(auth, headers)).await {
         Ok(identity) => return Ok(identity),
         Err(TokenRejection::Unavailable) => return Err(Kind::NotReady.because("the keys of the token's issuer are unavailable")),
         Err(TokenRejection::Invalid(why)) => problem.detail = why.into(),
@@ -471,7 +475,7 @@ fn empty(status: StatusCode, headers: HeaderMap) -> Response<ResponseBody> {
 pub(crate) fn without_body(mut response: Response<ResponseBody>) -> Response<ResponseBody> {
     let may_have_one = response.status() != StatusCode::NO_CONTENT && response.status() != StatusCode::NOT_MODIFIED;
     if let (true, Some(length)) = (may_have_one, response.body().len()) {
-        let value = headers::value(|out| headers::put_decimal(out, length as u64));
+        let value = headers::value(|out| put_decimal(out, length as u64));
         response.headers_mut().entry(CONTENT_LENGTH).or_insert(value);
     }
     *response.body_mut() = ResponseBody::empty();

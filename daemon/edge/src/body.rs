@@ -8,8 +8,8 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use futures_util::Stream;
 use hyper::body::{Body, Frame, SizeHint};
+use isochrone_http::activity::Working;
 
-use crate::activity::Working;
 use crate::auth::StreamGuard;
 
 type BodyChunks = Pin<Box<dyn Stream<Item = Bytes> + Send>>;

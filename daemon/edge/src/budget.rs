@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use isochrone_ident::lock;
+use isochrone_listener::auth::ClientIdentity;
+use isochrone_listener::meter::refused;
 
-use crate::auth::ClientIdentity;
-use crate::meter::refused;
 use crate::problem::{ApiProblem, Kind};
 
 /// When a rejected client should retry. Some bodies will have finished by then.

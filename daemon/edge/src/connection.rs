@@ -16,24 +16,25 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::Service;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use isochrone_http::activity::{Activity, Watched, Working};
+use isochrone_http::fragment::{self, MarkFragments};
+use isochrone_http::guard::{ConnectionDriver, End, Guard};
+use isochrone_http::http1;
+use isochrone_http::limits::EdgeLimits;
+use isochrone_http::protocol::{Protocol, tell};
+use isochrone_http::transport::Transport;
+use isochrone_http::unread_body::{discard, lend};
 use isochrone_ident::WallMicros;
+use isochrone_listener::accept::Phase;
+use isochrone_listener::meter::ConnectionMeter;
 use tokio::sync::watch;
 
-use crate::accept::Phase;
-use crate::activity::{Activity, Watched, Working};
 use crate::api::{Api, invalid_host};
 use crate::body::ResponseBody;
-use crate::fragment::{self, MarkFragments};
-use crate::guard::{ConnectionDriver, End, Guard};
 use crate::host::has_valid_host;
-use crate::limits::EdgeLimits;
-use crate::meter::ConnectionMeter;
+use crate::http1_server;
 use crate::problem::{ApiProblem, PROBLEM_JSON};
-use crate::protocol::{Protocol, tell};
-use crate::transport::Transport;
-use crate::unread_body::{discard, lend};
 use crate::upload::RequestBody;
-use crate::{http1, http1_server};
 
 /// Handles the requests of a listener.
 pub(crate) trait RequestHandler: Clone + Send + Sync + 'static {
@@ -87,14 +88,24 @@ where
     }
 }
 
-impl<I, H: RequestHandler> ConnectionDriver for http2::Connection<I, ConnectionService<H>, TokioExecutor>
-where
-    I: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
-{
+type Http2Connection<T, H> = http2::Connection<TokioIo<MarkFragments<Watched<T>>>, ConnectionService<H>, TokioExecutor>;
+
+/// hyper's connection as the [`Guard`] sees it.
+struct Http2Driver<'a, T: Transport, H: RequestHandler>(Pin<&'a mut Http2Connection<T, H>>);
+
+impl<T: Transport, H: RequestHandler> Future for Http2Driver<'_, T, H> {
+    type Output = hyper::Result<()>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.0.as_mut().poll(cx)
+    }
+}
+
+impl<T: Transport, H: RequestHandler> ConnectionDriver for Http2Driver<'_, T, H> {
     const IS_HTTP1: bool = false;
 
-    fn finish(self: Pin<&mut Self>) {
-        self.graceful_shutdown();
+    fn finish(mut self: Pin<&mut Self>) {
+        self.0.as_mut().graceful_shutdown();
     }
 }
 
@@ -105,7 +116,7 @@ async fn serve_http2<T: Transport, H: RequestHandler>(io: Watched<T>, shared: &C
     let header_bytes = u32::try_from(shared.limits.header_bytes_hard()).unwrap_or(u32::MAX);
     builder.timer(TokioTimer::new()).max_concurrent_streams(shared.limits.h2_streams).max_header_list_size(header_bytes);
     let connection = pin!(builder.serve_connection(TokioIo::new(MarkFragments::new(io, header_bytes)), service));
-    if let End::Done(Err(error)) = guard.watch(connection).await {
+    if let End::Done(Err(error)) = guard.watch(pin!(Http2Driver(connection))).await {
         tracing::debug!(%error, "an HTTP/2 connection failed");
     }
 }
@@ -166,7 +177,7 @@ pub(crate) fn host_or_target_error<B>(request: &Request<B>) -> Option<ApiProblem
     if !has_valid_host(request) {
         return Some(invalid_host());
     }
-    fragment::is_marked(request.headers()).then(fragment::refusal)
+    fragment::has_fragment(request.headers()).then(crate::problem::fragment_in_target)
 }
 
 /// A response that is ready or in progress.

@@ -9,6 +9,7 @@ use bytes::{BufMut, BytesMut};
 use http::header::{CACHE_CONTROL, IF_MATCH, IF_NONE_MATCH};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use isochrone_command::{Fence, IdempotencyKey, Level, Matcher, NamespaceView, Preconditions, Receipt, Refusal, SessionToken};
+use isochrone_http::http1::put_decimal;
 use isochrone_ident::{Key, Version};
 
 use crate::path::{decode, encode};
@@ -47,22 +48,27 @@ pub(crate) fn value(write: impl FnOnce(&mut Vec<u8>)) -> HeaderValue {
     })
 }
 
-/// Writes a number in decimal digits.
-#[inline]
-pub fn put_decimal(out: &mut Vec<u8>, number: u64) {
-    out.put_slice(itoa::Buffer::new().format(number).as_bytes());
-}
-
-fn put_hex(out: &mut Vec<u8>, number: u128) {
+/// The two hexadecimal digits of each byte.
+const HEX_PAIRS: [[u8; 2]; 256] = {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    let mut digits = [0; 32];
-    let zeros = (number.leading_zeros() as usize / 4).min(digits.len() - 1);
-    let mut rest = number;
-    for digit in digits[zeros..].iter_mut().rev() {
-        *digit = DIGITS[(rest & 15) as usize];
-        rest >>= 4;
+    let mut pairs = [[0; 2]; 256];
+    let mut byte = 0;
+    while byte < pairs.len() {
+        pairs[byte] = [DIGITS[byte >> 4], DIGITS[byte & 15]];
+        byte += 1;
     }
-    out.put_slice(&digits[zeros..]);
+    pairs
+};
+
+// Inlined, so that the upper bytes of a smaller number cost nothing.
+#[inline(always)]
+fn put_hex(out: &mut Vec<u8>, number: u128) {
+    let mut pairs = [[0; 2]; 16];
+    for (pair, byte) in pairs.iter_mut().zip(number.to_be_bytes()) {
+        *pair = HEX_PAIRS[usize::from(byte)];
+    }
+    let zeros = (number | 1).leading_zeros() as usize / 4;
+    out.extend_from_slice(&pairs.as_flattened()[zeros..]);
 }
 
 /// Writes a version as a strong validator: its `Display` text in quotes.
@@ -319,8 +325,9 @@ pub(crate) fn effective_ttl(requested: Option<Duration>, view: &NamespaceView) -
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use isochrone_command::Mode;
+
+    use super::*;
     use isochrone_ident::{Hlc, Incarnation, NodeId};
     use proptest::prelude::*;
 

@@ -10,14 +10,15 @@
 //!   operator --> AdminListener --> Admin -- status, apply, repair, leave ... --> Operator
 //! ```
 //!
-//! - Input: a watchdog holds each connection to its limits (`connection`, `activity`). One route table (`route`) dispatches requests and
+//! - Input: a watchdog holds each connection to its limits (`connection`). One route table (`route`) dispatches requests and
 //!   also generates `/openapi.json` (`openapi`).
 //! - Decisions: this crate authorizes a request ([`Auth`]), and checks that it is well formed and fits its namespace ([`Api`]). Everything
 //!   else is up to the [`Backend`] and the [`Operator`], which the daemon's node or a test model implements.
 //! - Output: a value with its receipt, or a problem (RFC 9457) with a stable type (`problem`). A 503 guarantees that nothing was applied.
 //!   After a 504 the outcome is unknown.
 //!
-//! [`Backend`] and [`Operator`], with their commands and results, are defined in [`isochrone_command`], and re-exported here.
+//! [`Backend`] and [`Operator`], with their commands and results, are defined in [`isochrone_command`]. Sockets, TLS and
+//! tokens are in [`isochrone_listener`], and HTTP connections in [`isochrone_http`]. Their supported names are re-exported here.
 //!
 //! [`Api::handle`] and [`Admin::handle`] use no socket and only the clocks that are passed in, so the simulator can call them directly.
 //!
@@ -75,8 +76,6 @@
 //! - An `Idempotency-Key` is scoped to the token that sends it. A watch or batch checks its token's current rights at each event or line.
 //! - An unknown query parameter is an error.
 
-mod accept;
-mod activity;
 mod admin;
 mod api;
 mod auth;
@@ -85,18 +84,13 @@ mod budget;
 mod connection;
 mod cors;
 mod deprecated;
-mod descriptors;
-mod fragment;
 #[doc(hidden)]
 pub mod fuzz;
-mod guard;
 mod headers;
 mod host;
-mod http1;
 mod http1_server;
 pub mod http3;
 mod json;
-mod limits;
 mod listener;
 mod meter;
 mod namespaces;
@@ -104,43 +98,24 @@ mod openapi;
 mod outgoing_budget;
 mod path;
 mod problem;
-mod protocol;
 mod range;
 mod route;
-mod sendfile;
 mod sites;
-mod sockets;
 mod sse;
 mod survey;
-mod system_clock;
-mod thread_load;
-mod tls;
 mod trace;
-mod transport;
-mod unread_body;
 mod upload;
 
-// These were released as part of this crate. `cargo-semver-checks` does not follow a re-export to another crate, so it gets their source.
-#[cfg(api_check)]
-#[path = "../../command/src/caches.rs"]
-pub mod caches;
-#[cfg(api_check)]
-#[path = "../../command/src/admin/mod.rs"]
-mod operator;
-#[cfg(not(api_check))]
-use isochrone_command::admin as operator;
-#[cfg(not(api_check))]
-pub use isochrone_command::caches;
-
-pub use accept::Drained;
-pub use admin::audit::{AuditActor, AuditLog, AuditRecord};
+pub use admin::audit::{AuditLog, AuditRecord};
 pub use admin::certificates::CertificateOperator;
 pub use admin::{Admin, RenderMetrics};
 pub use api::{Api, WallClock};
-pub use auth::{Auth, Credential, Grant, LOCKS, MONITOR, Right, SAGAS, Scope, Token, TokenRejection, TokenVerifier};
+pub use auth::{LOCKS, SAGAS};
 pub use body::ResponseBody;
 #[allow(deprecated)]
 pub use deprecated::{Demand, Glance, Happened, SagaAsk, SagaTold, Told, WatchNews};
+use isochrone_command::admin as operator;
+pub use isochrone_command::caches;
 pub use isochrone_command::{
     Backend, ChangeKind, Condition, Datum, FastRead, Fence, FieldDatum, HttpCall, IdempotencyKey, InvalidIdempotencyKey, InvalidLevel,
     InvalidLockName, InvalidSessionToken, KeyRequirement, Level, ListCommand, ListPage, Listed, LockAcquire, LockHeld, LockName, LockRead,
@@ -150,10 +125,16 @@ pub use isochrone_command::{
     TransactionResult, TypedOp, TypedRead, TypedServed, TypedWrite, TypedWritten, WatchBounds, WatchCommand, WatchEvent, WatchNotification,
     WatchReceiver, WatchSender, Watching, WriteCommand, WriteOp, Written, revision_version, watch_queue,
 };
+pub use isochrone_http::limits::EdgeLimits;
+pub use isochrone_http::sendfile::FileOptions;
+pub use isochrone_listener::accept::Drained;
+pub use isochrone_listener::auth::{AuditActor, Auth, Credential, Grant, MONITOR, Right, Scope, Token, TokenRejection, TokenVerifier};
+pub use isochrone_listener::meter::{ConnectionMeter, refused};
+pub use isochrone_listener::sockets::ListenError;
+pub use isochrone_listener::tls::{Tls, TlsError};
 pub use json::object as json_object;
-pub use limits::EdgeLimits;
 pub use listener::{AdminListener, ClientListener, ListenerOptions};
-pub use meter::{ConnectionMeter, describe, refused};
+pub use meter::describe;
 pub use operator::{
     Applied, ApplyRequest, Away, Check, CopiesView, CopyStream, CouncilView, DepartureOrder, DepartureProgress, Divergence, EnrollError,
     EnrollRequest, Enrollment, EnrollmentOperator, HealthLevel, HealthSummary, JoinTarget, KeyPlacement, LifecycleOperator, MemberRelease,
@@ -161,39 +142,33 @@ pub use operator::{
     RenewalReport, RepairFailure, RepairProgress, RepairRequest, ReplicaView, ReplicationReport, ReplicationView, RoundTripsView,
     ServingState, Status, StoreView, StrongMoves, StrongOperations, StrongPlacement, StrongReport, UpgradeReport, UpgradeState,
 };
-pub use sendfile::FileOptions;
 pub use sites::SiteOperator;
-pub use sockets::ListenError;
 pub use survey::{ClusterSurvey, PublicDaemon, PublicRegion, RegionList};
-pub use tls::{Tls, TlsError};
 pub use trace::{RequestSpan, RequestTracer, TRACEPARENT};
 pub use upload::RequestBody;
 
 /// Building blocks of listeners, for crates that serve something other than the API. They accept connections, spread them over threads,
 /// enforce limits and drain them, whatever the handler is.
 pub mod serving {
-    pub use crate::accept::{ConnectionServer, Listener, Phase};
-    pub use crate::activity::{Activity, Verdict, Watched, Working};
     #[allow(deprecated)]
     pub use crate::deprecated::{Conduct, Lent};
-    pub use crate::fragment::{MarkFragments, is_marked as has_fragment, mark_of_http3};
-    pub use crate::guard::{ConnectionDriver, End, Guard, drained, last_word};
-    pub use crate::headers::put_decimal;
-    pub use crate::http1::{Content, Left, Outbox, Wire, begin, put_date, put_field};
-    pub use crate::limits::ConnectionLimits;
-    pub use crate::protocol::{Protocol, tell};
-    pub use crate::sendfile::{FILE_BYTES_MIN, Files};
-    pub use crate::sockets::Sockets;
-    pub use crate::tls::{Written, greet, read_pair, written_at};
-    pub use crate::transport::Transport;
-    pub use crate::unread_body::{BorrowedBody, Unread, discard, lend};
+    pub use isochrone_http::activity::{Activity, Verdict, Watched, Working};
+    pub use isochrone_http::fragment::{MarkFragments, has_fragment, mark_of_http3};
+    pub use isochrone_http::guard::{ConnectionDriver, End, Guard, drained, last_word};
+    pub use isochrone_http::http1::{Content, Left, Outbox, Wire, begin, put_date, put_decimal, put_field};
+    pub use isochrone_http::limits::ConnectionLimits;
+    pub use isochrone_http::protocol::{Protocol, tell};
+    pub use isochrone_http::sendfile::{FILE_BYTES_MIN, Files};
+    pub use isochrone_http::transport::Transport;
+    pub use isochrone_http::unread_body::{BorrowedBody, Unread, discard, lend};
+    pub use isochrone_listener::accept::{ConnectionServer, Listener, Phase};
+    pub use isochrone_listener::sockets::Sockets;
+    pub use isochrone_listener::tls::{Written, greet, read_pair, written_at};
 }
 
 /// Plumbing for the proxy. It is not a supported API.
 #[doc(hidden)]
 pub mod internal {
     /// The HTTP/1 codec, and the parts of a connection loop.
-    pub mod http1 {
-        pub use crate::http1::*;
-    }
+    pub use isochrone_http::http1;
 }

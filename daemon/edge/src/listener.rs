@@ -7,20 +7,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{HeaderValue, Request, Response};
+use isochrone_http::limits::EdgeLimits;
+use isochrone_http::protocol::Protocol;
 use isochrone_ident::WallMicros;
+use isochrone_listener::accept::{ConnectionServer, Drained, Listener, Phase};
+use isochrone_listener::meter::ConnectionMeter;
+use isochrone_listener::sockets::{ListenError, Sockets};
+use isochrone_listener::tls::{Tls, greet};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use crate::accept::{ConnectionServer, Drained, Listener, Phase};
 use crate::api::Api;
 use crate::body::ResponseBody;
 use crate::connection::{self, AltSvc, ConnectionShared, RequestHandler, closing_response};
-use crate::limits::EdgeLimits;
-use crate::meter::ConnectionMeter;
 use crate::problem::Kind;
-use crate::protocol::Protocol;
-use crate::sockets::{ListenError, Sockets};
-use crate::tls::{Tls, greet};
 use crate::upload::RequestBody;
 
 /// Where and how to listen.

@@ -5,8 +5,9 @@ use serde_json::{Map, Value, json};
 
 mod schemas;
 
+use isochrone_http::limits::EdgeLimits;
+
 use crate::api::SAGA_PAGE;
-use crate::limits::EdgeLimits;
 use crate::problem::Kind;
 use crate::route::{ApiRoute, RouteId, RouteOperation, RouteTail};
 

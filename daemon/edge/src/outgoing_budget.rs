@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
 use isochrone_ident::lock;
+use isochrone_listener::auth::ClientIdentity;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::auth::ClientIdentity;
 use crate::budget::{BodyBudget, HeldBytes, SMALL_BYTES};
 use crate::problem::ApiProblem;
 

@@ -299,6 +299,14 @@ pub(crate) fn explain(name: &str) -> Option<String> {
     Some(format!("{} ({})\n\n{}\n\n{retry}\n", kind.title(), kind.status_code(), kind.explanation()))
 }
 
+/// The response to a request whose target has a `#`.
+pub(crate) fn fragment_in_target() -> ApiProblem {
+    isochrone_listener::meter::refused("malformed");
+    ApiProblem::malformed(
+        "the request target must not contain `#` (RFC 9112 section 3.2): write a literal one as `%23`; nothing was applied",
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

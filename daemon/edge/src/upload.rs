@@ -8,11 +8,11 @@ use http::{HeaderMap, HeaderValue};
 use http_body_util::BodyExt;
 use hyper::body::Body;
 use isochrone_command::Refusal;
+use isochrone_http::limits::EdgeLimits;
+use isochrone_listener::meter::refused;
 use tokio::time::{Instant, timeout_at};
 
 use crate::budget::{BodyBudget, HeldBytes};
-use crate::limits::EdgeLimits;
-use crate::meter::refused;
 use crate::problem::{ApiProblem, Kind};
 
 /// The most memory that is preallocated for a body before it arrives.

@@ -64,4 +64,4 @@ pub use operator::survey::{SurveyError, SurveyHandler};
 pub use options::Mutation;
 pub use options::{Environment, NodeOptions, WallClock};
 pub use start::{MakeStrong, NodeParts, StartError};
-pub use upgrade::set_build_commit;
+pub use upgrade::{build_commit, set_build_commit};

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use isochrone_command::caches::{CacheHook, ClusterOptions, ClusterParts};
 use isochrone_council::{Council, CouncilOptions, Member};
 use isochrone_gossip::{Mesh, MeshOptions, PeerIdentity, Sockets};
@@ -207,7 +208,7 @@ impl Node {
 
     /// Stops the node. It hands its keys over to other replicas, stops accepting writes, notifies its peers, and ensures that all acknowledged writes are on disk.
     pub async fn stop(&self) {
-        self.components.redis.hand_over().await;
+        self.prepare_release().await;
         self.components.local.stop.send_replace(true);
         self.components.local.council.shutdown().await;
         self.components.local.mesh.leave().await;
@@ -218,8 +219,8 @@ impl Node {
 
     /// The first step of a restart: other daemons become the homes of this one's Redis keys, while it still serves.
     #[doc(hidden)]
-    pub async fn prepare_release(&self) {
-        self.components.redis.hand_over().await;
+    pub fn prepare_release(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.components.redis.hand_over())
     }
 
     /// Stops the node after [`Self::prepare_release`], in a process that keeps running. It serves nothing afterwards (M13). Unlike

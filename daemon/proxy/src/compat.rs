@@ -64,7 +64,7 @@ async fn perform(proxy: &Proxy, head: &Parts, body: &[u8], is_operator: bool, is
     let rights = if is_operator { Some(table.all_rights()) } else { table.rights_of_key(&head.headers) };
     let rights = rights.ok_or_else(|| (StatusCode::UNAUTHORIZED, "no origin has this purge key".to_owned()))?;
     let key_owner = || format!("the purge key of {}", rights.origins().first().map_or("", |origin| &origin.name));
-    let actor = head.extensions.get::<isochrone_edge::AuditActor>().map_or_else(key_owner, |actor| actor.0.clone());
+    let actor = head.extensions.get::<isochrone_listener::auth::AuditActor>().map_or_else(key_owner, |actor| actor.0.clone());
     let call = if is_fastly { fastly::parse(head, body, &rights)? } else { cloudflare::parse(head, body, &table, &rights)? };
     let (id, targets, listed_keys) = match call {
         ApiCall::Query(value) => return Ok(Response::new(value)),

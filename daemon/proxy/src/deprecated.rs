@@ -10,9 +10,9 @@ use http::request::Parts;
 use http::{HeaderName, HeaderValue, Request, Response};
 use hyper::body::Body;
 use isochrone_config::{OriginSpec, RouteExtensions, RouteSettings, SharedSite, Site, SiteList, SiteSpec};
-use isochrone_edge::TlsError;
 use isochrone_freshness::ForwardReason;
 use isochrone_ident::NodeId;
+use isochrone_listener::tls::TlsError;
 use serde_json::Value;
 
 use crate::account::{AccessLog, Ledger, OriginStats, ResultStats};

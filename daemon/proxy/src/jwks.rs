@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http::Request;
 use isochrone_auth::{Claims, JwtError, JwtRules, KeySet, KeySetError, UnverifiedJwt};
 use isochrone_config::JwtIssuerSpec;
@@ -84,17 +85,24 @@ impl JwksSource {
     ///
     /// # Errors
     /// [`TokenError`].
-    pub async fn verify(self: &Arc<Self>, token: &[u8], issuer: &JwtIssuerSpec, now: u64) -> Result<(Claims, Arc<KeySet>), TokenError> {
-        let result = self.verify_now(token, issuer, now);
-        let is_stale = || self.is_due(now) && now >= self.fetched_at.load(Ordering::Relaxed) + STALE_SECONDS;
-        if result.as_ref().map_or_else(TokenError::needs_newer_keys, |_| is_stale()) {
-            self.refresh(now).await;
-            return self.verify_now(token, issuer, now);
-        }
-        if result.is_ok() && self.is_due(now) {
-            self.refresh_in_background(now);
-        }
-        result
+    pub fn verify<'a>(
+        self: &'a Arc<Self>,
+        token: &'a [u8],
+        issuer: &'a JwtIssuerSpec,
+        now: u64,
+    ) -> BoxFuture<'a, Result<(Claims, Arc<KeySet>), TokenError>> {
+        Box::pin(async move {
+            let result = self.verify_now(token, issuer, now);
+            let is_stale = || self.is_due(now) && now >= self.fetched_at.load(Ordering::Relaxed) + STALE_SECONDS;
+            if result.as_ref().map_or_else(TokenError::needs_newer_keys, |_| is_stale()) {
+                self.refresh(now).await;
+                return self.verify_now(token, issuer, now);
+            }
+            if result.is_ok() && self.is_due(now) {
+                self.refresh_in_background(now);
+            }
+            result
+        })
     }
 
     /// Starts a fetch, unless one is running or has just ended.

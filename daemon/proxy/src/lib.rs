@@ -46,7 +46,7 @@ pub use crate::deprecated::{AnsweredBy, Visitor, visitor};
 pub use body::{BodyError, RequestBody, ResponseBody};
 pub use client_info::{ClientInfo, Interim, NoInterim, NotUpgraded, UpgradeEnd};
 #[doc(hidden)]
-pub use isochrone_edge::internal::http1;
+pub use isochrone_http::http1;
 pub use jwks::{JwksSource, TokenError};
 pub use pipeline::{BodyEnd, CacheResult, NoObserver, Observer, Outcome, Proxy, ProxyParts, Why, WhyNotStored, WhyVariant};
 pub use pipeline::{PurgeListener, TailError, explain_not_stored};

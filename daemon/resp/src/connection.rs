@@ -13,8 +13,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use isochrone_command::internal::{MemoryBudget, UNCHARGED_BYTES};
-use isochrone_edge::ConnectionMeter;
-use isochrone_edge::serving::Phase;
+use isochrone_listener::accept::Phase;
+use isochrone_listener::meter::ConnectionMeter;
 use isochrone_redis::Limits;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;

@@ -5,8 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone_edge::serving::{ConnectionServer, Listener, Phase, Sockets, greet};
-use isochrone_edge::{ConnectionMeter, Drained, ListenError, Tls};
+use isochrone_listener::accept::Drained;
+use isochrone_listener::accept::{ConnectionServer, Listener, Phase};
+use isochrone_listener::meter::ConnectionMeter;
+use isochrone_listener::sockets::ListenError;
+use isochrone_listener::sockets::Sockets;
+use isochrone_listener::tls::Tls;
+use isochrone_listener::tls::greet;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;

@@ -4,8 +4,8 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use isochrone_command::{ChangeKind, Channels, RedisDatabase, WatchNotification, WatchReceiver};
-use isochrone_edge::Right;
 use isochrone_ident::{Key, Namespace, lock};
+use isochrone_listener::auth::Right;
 use isochrone_redis::Reply;
 use tokio::task::JoinSet;
 

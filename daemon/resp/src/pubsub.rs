@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use isochrone_command::internal::{MemoryBudget, MemoryCharge, UNCHARGED_BYTES};
 use isochrone_command::{ChannelMessage, Channels, Mailbox, RedisDatabase, SubscriptionKind};
-use isochrone_edge::Right;
 use isochrone_ident::Namespace;
+use isochrone_listener::auth::Right;
 use isochrone_redis::{Protocol, Reply, glob_matches};
 
 use crate::catalog::wrong_arity;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use isochrone_command::SubscriptionKind::{Channel, Pattern};
-use isochrone_edge::{Right, TokenRejection};
 use isochrone_ident::lock;
+use isochrone_listener::auth::{Right, TokenRejection};
 use isochrone_redis::{Protocol, Reply, parse_integer};
 
 use crate::catalog::{ServerVerb, wrong_arity};

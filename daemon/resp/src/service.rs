@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, Weak};
 
 use isochrone_command::internal::{MemoryBudget, RefusedCommands};
 use isochrone_command::{RedisBackend, RedisDatabase};
-use isochrone_edge::Auth;
 use isochrone_ident::{Namespace, lock};
+use isochrone_listener::auth::Auth;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 

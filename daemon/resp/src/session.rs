@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use isochrone_command::internal::MemoryCharge;
 use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, Refusal};
-use isochrone_edge::{Credential, Right};
 use isochrone_ident::{Key, Namespace, lock};
+use isochrone_listener::auth::{Credential, Right};
 use isochrone_redis::{Command, Limits, Protocol, Reply, RequestParser, peek_keys};
 use tokio::time::Instant;
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use isochrone_command::{RedisBatch, Refusal};
-use isochrone_edge::Right;
 use isochrone_ident::{Key, Namespace, lock};
+use isochrone_listener::auth::Right;
 use isochrone_redis::{Command, Protocol, Reply, parse_integer};
 use tokio::time::Instant;
 

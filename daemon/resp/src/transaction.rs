@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use isochrone_command::internal::{MemoryBudget, MemoryCharge, UNCHARGED_BYTES};
 use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, ReplyBudget};
-use isochrone_edge::Right;
 use isochrone_ident::Key;
+use isochrone_listener::auth::Right;
 use isochrone_redis::{Limits, Reply};
 
 use crate::catalog::{Resolved, ServerVerb};

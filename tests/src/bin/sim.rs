@@ -2,19 +2,15 @@
 
 use std::ops::Range;
 use std::process::ExitCode;
-use std::str::FromStr;
 use std::time::{Duration, Instant};
 
-use tests::cache;
+use isochrone_simulator::seeds::{EXACT, number, on_new_thread, one_seed, runs_twice, seed_range, start_logging};
 use tests::proxy::{self, Form};
-use tests::run::{EXACT, Outcome, Plan, again};
+use tests::run::{Outcome, Plan, again};
 use tests::violation::ViolationKind;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
-/// Seeds that are a multiple of this run twice, to check that the simulation is deterministic.
-const RUN_TWICE_EVERY: u64 = 20;
 
 const HELP: &str = "\
 Runs whole clusters with their proxies in virtual time under injected faults, then heals them and requires progress.
@@ -30,8 +26,7 @@ Usage: cargo sim [OPTIONS]
   --redis           send Redis commands instead of HTTP requests
   --trace           print every event; with RUST_LOG set, the daemons' logs go to standard error
 
-  --cache           run applications on full caches instead, with restarts, crashes and partitions; it takes --seed and --seeds
-  --soak            the same on six real daemons; it takes --seed and --minutes
+  --soak            run the applications of `cargo sim-cache` on six real daemons instead; it takes --seed and --minutes
 
   --proxy           run the generated test of the caching proxy instead; it takes --seed, --seeds, --trace and these:
   --sockets         use the real binary and real sockets
@@ -42,7 +37,6 @@ Usage: cargo sim [OPTIONS]
 enum Workload {
     Cluster,
     Proxy(proxy::Plan),
-    Cache,
     Soak,
 }
 
@@ -55,19 +49,14 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<(Range<u64>, Plan, W
         let (flag, attached) = word.split_once('=').map_or((word.as_str(), None), |(flag, value)| (flag, Some(value.to_owned())));
         let value = || attached.or_else(|| words.next()).ok_or(format!("{flag} needs a value"));
         match flag {
-            "--seed" => seeds = number(&value()?).map(|seed: u64| seed..seed.saturating_add(1))?,
-            "--seeds" => {
-                let range = value()?;
-                let (first, end) = range.split_once("..").ok_or("--seeds needs two numbers with .. between them")?;
-                seeds = number(first)?..number(end)?;
-            }
+            "--seed" => seeds = one_seed(&value()?)?,
+            "--seeds" => seeds = seed_range(&value()?)?,
             "--minutes" => plan.time = Duration::try_from_secs_f64(number::<f64>(&value()?)? * 60.0).map_err(|error| error.to_string())?,
             "--restarts" => plan.turnover.get_or_insert_default().restarts = number(&value()?)?,
             "--replacements" => plan.turnover.get_or_insert_default().replacements = number(&value()?)?,
             "--sparse" => plan.has_sparse_mesh = true,
             "--redis" => plan = plan.for_redis(),
             "--trace" => (plan.shown, proxy.is_traced) = (true, true),
-            "--cache" => workload = Workload::Cache,
             "--soak" => workload = Workload::Soak,
             "--proxy" => is_proxy = true,
             "--sockets" => proxy.form = Form::Sockets,
@@ -81,11 +70,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<(Range<u64>, Plan, W
     if is_proxy {
         workload = Workload::Proxy(proxy);
     }
-    if seeds.is_empty() { Err(format!("the seed range {seeds:?} is empty")) } else { Ok((seeds, plan, workload)) }
-}
-
-fn number<T: FromStr>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|_| format!("invalid or out-of-range number {text:?}"))
+    Ok((seeds, plan, workload))
 }
 
 fn main() -> ExitCode {
@@ -100,15 +85,12 @@ fn main() -> ExitCode {
     if !EXACT {
         eprintln!("this build wakes tasks in random order; use `cargo sim` for deterministic runs");
     }
-    let are_many = seeds.end - seeds.start > 1;
-    let runs_twice = |seed: u64| are_many && seed.is_multiple_of(RUN_TWICE_EVERY);
     let passes = |seed: u64| match workload {
-        Workload::Cluster => run_seed(&Plan { seed, ..plan.clone() }, runs_twice(seed)),
+        Workload::Cluster => run_seed(&Plan { seed, ..plan.clone() }, runs_twice(&seeds, seed)),
         Workload::Proxy(proxy) => run_proxy_seed(proxy::Plan { seed, ..proxy }),
-        Workload::Cache => run_cache_seed(seed, runs_twice(seed)),
         Workload::Soak => soak(seed, plan.time),
     };
-    let failed = seeds.filter(|&seed| !passes(seed)).count();
+    let failed = seeds.clone().filter(|&seed| !passes(seed)).count();
     if failed == 0 {
         return ExitCode::SUCCESS;
     }
@@ -116,16 +98,10 @@ fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Logging is off unless `RUST_LOG` is set, because the injected faults cause constant warnings.
-fn start_logging() {
-    let filter = tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| "off".into());
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
-}
-
 fn run_seed(plan: &Plan, runs_twice: bool) -> bool {
     let (seed, started) = (plan.seed, Instant::now());
     let mut outcome = run(plan);
-    if EXACT && runs_twice {
+    if runs_twice {
         check_repeat(plan, &mut outcome);
     }
     eprintln!("seed {seed}: {outcome} in {:.1} s", started.elapsed().as_secs_f64());
@@ -138,35 +114,15 @@ fn run_seed(plan: &Plan, runs_twice: bool) -> bool {
     outcome.violations.is_empty()
 }
 
-fn run_cache_seed(seed: u64, runs_twice: bool) -> bool {
-    let started = Instant::now();
-    let run = || on_new_thread(|| cache::simulated::run(seed, None));
-    let (report, trace) = run();
-    eprintln!("seed {seed}: trace {trace:016x} in {:.1} s, {report}", started.elapsed().as_secs_f64());
-    let repeats = !(EXACT && runs_twice) || run().1 == trace;
-    if !repeats {
-        eprintln!("    NotRepeatable");
-    }
-    repeats && report.wrong.is_empty()
-}
-
 fn soak(seed: u64, time: Duration) -> bool {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let report = runtime.block_on(cache::soak::run(time, seed));
+    let report = runtime.block_on(tests::soak::run(time, seed));
     println!("{report}");
     report.wrong.is_empty()
 }
 
 fn run(plan: &Plan) -> Outcome {
     on_new_thread(|| tests::run::run(plan))
-}
-
-/// No thread-local state of an earlier run may change the next.
-fn on_new_thread<T: Send>(run: impl FnOnce() -> T + Send) -> T {
-    std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().stack_size(8 << 20).spawn_scoped(scope, run);
-        thread.expect("a thread").join().expect("the simulator does not panic")
-    })
 }
 
 fn run_proxy_seed(plan: proxy::Plan) -> bool {

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use http::{Method, StatusCode};
 use isochrone_edge::Api;
+use isochrone_simulator::world::elapsed;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::clients::calls::{ApiResponse, Call, request, send};
 use crate::clients::request_queue::{Attempt, send_once};
-use crate::shared::{Shared, Stage, elapsed, lock};
+use crate::shared::{Shared, Stage, lock};
 use crate::violation::ViolationKind;
 
 const CLIENTS: usize = 3;

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use http::{Method, StatusCode};
 use isochrone_edge::Api;
 use isochrone_ident::{Namespace, Version};
+use isochrone_simulator::world::elapsed;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
@@ -16,7 +17,7 @@ use crate::clients::calls::{Call, outcome_of, path, request, send, version_of};
 use crate::clients::typed_calls;
 use crate::history::{Name, ObservedValue, ValueOp, WriteId, WriteOutcome, value_of};
 use crate::model::typed::{TypedKey, View};
-use crate::shared::{Shared, Stage, elapsed, lock};
+use crate::shared::{Shared, Stage, lock};
 use crate::violation::ViolationKind;
 
 /// Clients of each daemon.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::Method;
 use isochrone_ident::{Kind, Namespace};
+use isochrone_simulator::world::elapsed;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -20,7 +21,7 @@ use crate::model::maps::Change;
 use crate::model::sessions::Session;
 use crate::model::typed::{CrdtOp, TypedKey, View};
 use crate::model::{OpId, OpOutcome, Request, Step};
-use crate::shared::{Shared, Stage, elapsed, lock};
+use crate::shared::{Shared, Stage, lock};
 use crate::violation::ViolationKind;
 
 /// The number of roaming clients.

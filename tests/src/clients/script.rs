@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use isochrone_ident::Namespace;
+use isochrone_simulator::world::elapsed;
 
 use super::calls::{ApiResponse, Call, path, request};
 use super::request_queue::{Attempt, send_once};
@@ -13,7 +14,7 @@ use super::typed_calls;
 use crate::history::{Name, ObservedValue, ValueOp, WriteOutcome, value_of};
 use crate::model::typed::{CrdtOp, TypedKey};
 use crate::model::{OpOutcome, Request};
-use crate::shared::{Shared, Stage, elapsed, lock};
+use crate::shared::{Shared, Stage, lock};
 
 /// One request.
 #[derive(Debug, Clone)]

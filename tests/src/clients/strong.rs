@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use isochrone_edge::Api;
+use isochrone_simulator::world::elapsed;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
@@ -15,7 +16,7 @@ use crate::clients::calls::{ApiResponse, Call, request, send, version_of};
 use crate::clients::request_queue::{Attempt, send_once};
 use crate::linear::{Demand, Revision, Seen, Stored};
 use crate::model::strong::{StrongId, StrongOp, StrongResult, value_of, writer_of};
-use crate::shared::{Shared, Stage, elapsed, lock};
+use crate::shared::{Shared, Stage, lock};
 use crate::violation::ViolationKind;
 
 /// Clients per preferred daemon.

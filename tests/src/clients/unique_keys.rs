@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isochrone_edge::Api;
+use isochrone_simulator::world::HostCommand;
 
 use crate::clients::local::put_once;
 use crate::cluster::PAIR;
-use crate::shared::{HostCommand, Shared, Stage, lock};
+use crate::shared::{Shared, Stage, lock};
 
 /// The prefix of this client's keys. There are many, so the final check looks in the stores and does not read them through the API.
 pub const PREFIX: &str = "once-";

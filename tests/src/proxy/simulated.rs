@@ -23,6 +23,9 @@ use isochrone_proxy::front::{FastPathBody, SimpleRequest};
 use isochrone_proxy::route::TableSettings;
 use isochrone_proxy::upstream::{Io, Net, Resolved};
 use isochrone_proxy::{BodyError, ClientInfo, Interim, NoObserver, Proxy, ProxyParts, body};
+use isochrone_simulator::clocks::EPOCH;
+use isochrone_simulator::shape::Shape;
+use isochrone_simulator::world::set_links;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
@@ -33,10 +36,8 @@ use super::message::{Protocol, Request, ResponseHead, Upload};
 use super::origin::Origin;
 use super::setup::{LOAD_BALANCER, Setup, Topology};
 use super::workload::Workload;
-use crate::clocks::EPOCH;
 use crate::cluster;
-use crate::run::{Plan, set_links};
-use crate::shape::Shape;
+use crate::run::Plan;
 use crate::shared::Shared;
 
 /// Each step of the simulation costs CPU even when nothing happens, and most of a run is waiting for lifetimes to end.
@@ -122,7 +123,7 @@ impl Host {
             },
             observer: Arc::new(NoObserver),
         }));
-        Ok((cluster::start_with_proxy(cluster::parts(&self.shared, self.me).await?, &proxy).await?, proxy))
+        Ok((cluster::start_with_proxy(isochrone_simulator::host::parts(&self.shared.world, self.me).await?, &proxy).await?, proxy))
     }
 }
 

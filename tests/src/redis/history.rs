@@ -5,12 +5,13 @@ use std::fmt;
 use std::ops::Index;
 use std::time::Duration;
 
+use isochrone_simulator::clocks::Clock;
+use isochrone_simulator::world::elapsed;
+
 use super::eventual::{EventualModel, Snapshot};
 use super::strong::StrongModel;
 use super::{NAMESPACES, Reply, STRONG};
-use crate::clocks::Clock;
 use crate::history::Name;
-use crate::shared::elapsed;
 use crate::violation::RunViolation;
 
 /// A bound on the offset and drift of a clock that has not been stepped, in milliseconds.

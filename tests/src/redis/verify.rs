@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use isochrone_ident::{Kind, Namespace};
 use isochrone_node::Node;
+use isochrone_simulator::world::elapsed;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::eventual::{Scope, Snapshot};
 use super::{CACHE, Connection, NAMESPACES, Reply, client};
 use crate::model::typed::TypedKey;
-use crate::shared::{Report, Shared, Stage, elapsed, lock};
+use crate::shared::{Report, Shared, Stage, lock};
 use crate::violation::{RunViolation, ViolationKind};
 
 /// The pause between rereads. It is also the time allowed for the last write to invalidate read copies.

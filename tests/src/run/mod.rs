@@ -8,6 +8,10 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use isochrone_node::{Mutation, NodeOptions};
+use isochrone_simulator::host::node_id;
+use isochrone_simulator::shape::Shape;
+use isochrone_simulator::world::Disks;
+use isochrone_simulator::world::{WorldOptions, set_clocks, set_links, slow_links};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use turmoil::Sim;
@@ -15,10 +19,9 @@ use turmoil::Sim;
 use crate::clients::roaming;
 use crate::clients::script::{self, ScriptedRequest};
 use crate::clients::watching;
-use crate::clocks::Clock;
 use crate::faults::{self, Fault, Planned};
-use crate::shape::Shape;
-use crate::shared::{Disks, Shared, Stage, lock};
+use crate::proxy::site::ORIGIN_TABLE;
+use crate::shared::{Shared, Stage, lock};
 use crate::violation::{RunViolation, ViolationKind};
 use crate::{cluster, oracle};
 
@@ -32,11 +35,6 @@ const CONVERGENCE_MAX: Duration = Duration::from_secs(60);
 const TICK: Duration = Duration::from_millis(1);
 /// The delay before a daemon is restarted after a fatal error.
 const RESTART: Duration = Duration::from_millis(700);
-
-/// Whether runs are deterministic. Tokio wakes the tasks that wait on one `watch` channel in random order. That order can be seeded only
-/// with `--cfg tokio_unstable`, which `.cargo/config.toml` sets. Without it, a run takes any of the possible orders.
-#[allow(unexpected_cfgs, reason = "tokio_unstable is tokio's own")]
-pub const EXACT: bool = cfg!(tokio_unstable);
 
 /// The command that replays a run.
 #[must_use]
@@ -109,6 +107,15 @@ impl Plan {
     #[must_use]
     pub fn with_proxies(seed: u64, time: Duration) -> Self {
         Self { has_proxies: true, ..Self::new(seed, time) }
+    }
+
+    /// The machines of this plan, in that shape.
+    #[must_use]
+    pub fn world(&self, shape: Shape) -> WorldOptions {
+        let mesh = if self.has_sparse_mesh { "mesh = \"sparse\"\n" } else { "" };
+        let origin = if self.has_proxies { ORIGIN_TABLE } else { "" };
+        let cluster_file = [mesh, self.cluster_file, origin].concat();
+        WorldOptions { seed: self.seed, shape, cluster_file, mutation: self.mutation, tune: self.tune, is_traced: self.shown }
     }
 
     /// This plan with Redis clients in place of the HTTP clients and the proxies.
@@ -509,7 +516,7 @@ impl Run {
         self.schedule.retain(|(_, action)| !matches!(action, Action::Start(m) if *m == n));
         let shared = &self.shared;
         lock(&shared.disks)[n] = Disks::default();
-        lock(&shared.pending_removals).push(cluster::node_id(&shared.shape, n, shared.disks_lost_by(n)));
+        lock(&shared.pending_removals).push(node_id(&shared.shape, n, shared.disks_lost_by(n)));
         lock(&shared.disks_lost)[n] += 1;
         let clean = lock(&shared.clean)[n];
         lock(&shared.history).lose_disk(n, clean);
@@ -543,29 +550,5 @@ impl Run {
             self.schedule.push((self.sim.elapsed() + RESTART, Action::Start(n)));
         }
         Ok(())
-    }
-}
-
-pub(crate) fn set_links(sim: &Sim<'_>, shape: &Shape) {
-    for a in 0..shape.nodes.len() {
-        for b in 0..a {
-            let (name, other, delay) = (shape.nodes[a].name.as_str(), shape.nodes[b].name.as_str(), shape.delay(a, b));
-            sim.set_link_latency(name, other, delay);
-            sim.set_link_max_message_latency(name, other, delay + delay / 50);
-        }
-    }
-}
-
-/// Adds latency to every link of a node.
-pub(crate) fn slow_links(sim: &Sim<'_>, shape: &Shape, node: usize, by: Duration) {
-    for other in (0..shape.nodes.len()).filter(|&other| other != node) {
-        sim.set_link_latency(shape.nodes[node].name.as_str(), shape.nodes[other].name.as_str(), shape.delay(node, other) + by);
-    }
-}
-
-/// Gives each clock a random offset of up to 40 ms and a drift of up to 100 ppm.
-pub(crate) fn set_clocks(shared: &Shared, rng: &mut StdRng) {
-    for clock in lock(&shared.clocks).iter_mut() {
-        *clock = Clock { offset_us: rng.random_range(-40_000..40_000), drift_ppm: rng.random_range(-100..100), stepped_us: 0 };
     }
 }

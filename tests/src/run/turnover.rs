@@ -4,11 +4,12 @@
 
 use std::time::Duration;
 
+use isochrone_simulator::world::{Disks, HostCommand};
 use rand::RngExt;
 
 use super::{Action, Run};
 use crate::faults;
-use crate::shared::{Disks, HostCommand, Stage, lock};
+use crate::shared::{Stage, lock};
 use crate::violation::RunViolation;
 
 /// Virtual time in which a step must be done. Its faults end within a sixth of that.

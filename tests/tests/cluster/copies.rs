@@ -8,11 +8,12 @@ use bytes::Bytes;
 use isochrone_edge::{Backend, FastRead, Level, Operator, Preconditions, ReadCommand, Refusal, Served, Source, WriteCommand, WriteOp};
 use isochrone_ident::{Key, Namespace};
 use isochrone_node::{Mutation, Node};
-use tests::cluster::node_id;
+use isochrone_simulator::host::node_id;
+use isochrone_simulator::shape::Shape;
+use isochrone_simulator::world::elapsed;
 use tests::run::Plan;
 use tests::scenario::{SETTLED, Scenario, after_settling, play};
-use tests::shape::Shape;
-use tests::shared::{elapsed, lock};
+use tests::shared::lock;
 use tests::violation::{RunViolation, ViolationKind, ViolationLog};
 use tokio::time::{Instant, sleep};
 
@@ -172,18 +173,18 @@ impl Setup {
 fn invalidations(mutation: Option<Mutation>) -> Vec<RunViolation> {
     Setup::new(1, mutation).play(
         async |s, client| {
-            client.write_twice(&client.key(&s.shared.shape, "solo", "hot")).await;
+            client.write_twice(&client.key(&s.world.shape, "solo", "hot")).await;
             after_settling(8_000).await;
-            client.write("solo", &client.key(&s.shared.shape, "solo", "absent"), Bytes::from_static(b"there")).await;
+            client.write("solo", &client.key(&s.world.shape, "solo", "absent"), Bytes::from_static(b"there")).await;
         },
         async |s, client| {
-            let key = client.key(&s.shared.shape, "solo", "hot");
+            let key = client.key(&s.world.shape, "solo", "hot");
             after_settling(1_000).await;
             client.prime("solo", &key).await;
-            let absent = client.key(&s.shared.shape, "solo", "absent");
+            let absent = client.key(&s.world.shape, "solo", "absent");
             client.prime("solo", &absent).await;
             after_settling(4_900).await;
-            let allowed = SETTLED + Duration::from_millis(5_000) + s.shared.shape.delay(REPLICA, READER).mul_f64(1.02) + SLACK;
+            let allowed = SETTLED + Duration::from_millis(5_000) + s.world.shape.delay(REPLICA, READER).mul_f64(1.02) + SLACK;
             while elapsed() < SETTLED + Duration::from_millis(7_000) {
                 let began = elapsed();
                 let served = client.read("solo", &key).await;
@@ -209,19 +210,19 @@ fn invalidations(mutation: Option<Mutation>) -> Vec<RunViolation> {
 fn overtaken(mutation: Option<Mutation>) -> Vec<RunViolation> {
     Setup::new(2, mutation).play(
         async |s, client| {
-            client.write("solo", &client.key(&s.shared.shape, "solo", "prime"), Bytes::from_static(b"small")).await;
-            let key = client.key(&s.shared.shape, "solo", "large");
+            client.write("solo", &client.key(&s.world.shape, "solo", "prime"), Bytes::from_static(b"small")).await;
+            let key = client.key(&s.world.shape, "solo", "large");
             client.write("solo", &key, Bytes::from(vec![b'a'; 512 << 10])).await;
             after_settling(5_000).await;
             // Wait until the read request has reached the replica.
-            sleep(s.shared.shape.delay(REPLICA, READER) + Duration::from_millis(20)).await;
+            sleep(s.world.shape.delay(REPLICA, READER) + Duration::from_millis(20)).await;
             client.write("solo", &key, Bytes::from_static(b"two")).await;
         },
         async |s, client| {
             after_settling(1_000).await;
-            client.prime("solo", &client.key(&s.shared.shape, "solo", "prime")).await;
+            client.prime("solo", &client.key(&s.world.shape, "solo", "prime")).await;
             after_settling(5_000).await;
-            let key = client.key(&s.shared.shape, "solo", "large");
+            let key = client.key(&s.world.shape, "solo", "large");
             let large = client.read("solo", &key).await;
             client.observed.log.expect(
                 value_of(large.as_ref()).is_some_and(|value| value.len() == 512 << 10),
@@ -239,10 +240,10 @@ fn overtaken(mutation: Option<Mutation>) -> Vec<RunViolation> {
 fn ahead_of_the_write() -> Vec<RunViolation> {
     Setup { writer: NEITHER, detour: Some(Duration::from_millis(220)), ..Setup::new(4, None) }.play(
         async |s, client| {
-            client.write_twice(&client.key(&s.shared.shape, "solo", "hot")).await;
+            client.write_twice(&client.key(&s.world.shape, "solo", "hot")).await;
         },
         async |s, client| {
-            let key = client.key(&s.shared.shape, "solo", "hot");
+            let key = client.key(&s.world.shape, "solo", "hot");
             after_settling(1_000).await;
             client.prime("solo", &key).await;
             after_settling(4_900).await;
@@ -268,15 +269,15 @@ fn cut_off(mutation: Option<Mutation>) -> Vec<RunViolation> {
     Setup::new(3, mutation).play(
         async |s, client| {
             for (ns, stem) in [("solo", "kept"), ("strict", "fresh")] {
-                client.write(ns, &client.key(&s.shared.shape, ns, stem), Bytes::from_static(b"one")).await;
+                client.write(ns, &client.key(&s.world.shape, ns, stem), Bytes::from_static(b"one")).await;
             }
             after_settling(6_000).await;
             for (ns, stem) in [("solo", "kept"), ("strict", "fresh")] {
-                client.write(ns, &client.key(&s.shared.shape, ns, stem), Bytes::from_static(b"two")).await;
+                client.write(ns, &client.key(&s.world.shape, ns, stem), Bytes::from_static(b"two")).await;
             }
         },
         async |s, client| {
-            let (kept, fresh) = (client.key(&s.shared.shape, "solo", "kept"), client.key(&s.shared.shape, "strict", "fresh"));
+            let (kept, fresh) = (client.key(&s.world.shape, "solo", "kept"), client.key(&s.world.shape, "strict", "fresh"));
             after_settling(1_000).await;
             client.prime("solo", &kept).await;
             client.prime("strict", &fresh).await;

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use http::Method;
+use isochrone_simulator::shape::Shape;
 use serde_json::{Value, json};
 use tests::clients::calls::ApiResponse;
 use tests::clients::request_queue::Attempt;
 use tests::process::{Authority, Daemon, Spec, ask};
 use tests::run::Plan;
 use tests::scenario::{pause, play};
-use tests::shape::Shape;
 
 const DOOR: &str = "/v1/locks/door";
 

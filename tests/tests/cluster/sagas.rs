@@ -11,9 +11,10 @@ use isochrone_edge::{
 };
 use isochrone_ident::{Key, Kind, Namespace};
 use isochrone_node::Node;
+use isochrone_simulator::world::elapsed;
 use tests::run::Plan;
 use tests::scenario::{SETTLED, after_settling, play};
-use tests::shared::{elapsed, lock};
+use tests::shared::lock;
 use tests::violation::{RunViolation, ViolationKind, ViolationLog};
 use tokio::time::{Instant, sleep};
 

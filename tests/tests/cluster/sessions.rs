@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use http::Method;
+use isochrone_simulator::shape::Shape;
 use tests::run::Plan;
 use tests::scenario::{SETTLED, Scenario, after_settling, pause, play};
-use tests::shape::Shape;
 
 const NEAR: usize = 0;
 const FAR: usize = 1;

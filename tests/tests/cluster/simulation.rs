@@ -1,6 +1,7 @@
 //! The short form of the simulations in `tests/tests/simulation`.
 
-use tests::run::{EXACT, Plan};
+use isochrone_simulator::seeds::EXACT;
+use tests::run::Plan;
 use tests::seeds::{TIME, check_all, run_alone};
 
 #[test]
@@ -27,6 +28,6 @@ fn the_same_seed_gives_the_same_trace() {
 
 #[test]
 fn applications_get_no_wrong_result_from_full_caches() {
-    let (report, _) = tests::cache::simulated::run(1, None);
+    let (report, _) = isochrone_simulator::cache::simulated::run(1, None);
     assert!(report.wrong.is_empty(), "{report}");
 }

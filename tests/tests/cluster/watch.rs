@@ -9,10 +9,11 @@ use bytes::Bytes;
 use isochrone_edge::{Backend, ChangeKind, Level, Preconditions, WatchCommand, WatchNotification, Watching, WriteCommand, WriteOp};
 use isochrone_ident::{Key, Namespace, Version};
 use isochrone_node::{Node, NodeOptions};
+use isochrone_simulator::shape::Shape;
+use isochrone_simulator::world::elapsed;
 use tests::run::Plan;
 use tests::scenario::{SETTLED, Scenario, after_settling, play};
-use tests::shape::Shape;
-use tests::shared::{elapsed, lock};
+use tests::shared::lock;
 use tests::violation::{RunViolation, ViolationKind, ViolationLog};
 use tokio::time::{Instant, sleep, timeout_at};
 

@@ -8,9 +8,9 @@ use isochrone_edge::Operator;
 use isochrone_gossip::{Call, CallError, ServiceId};
 use isochrone_ident::{Key, Namespace};
 use isochrone_node::{Mutation, Node};
+use isochrone_simulator::shape::Shape;
 use tests::run::Plan;
 use tests::scenario::{Scenario, after_settling, pause, play};
-use tests::shape::Shape;
 
 /// Three regions are near each other, and this one is far from all.
 const FAR: usize = 3;
@@ -31,7 +31,7 @@ fn in_four_regions(script: impl AsyncFnOnce(Scenario) + 'static) {
 
 /// Finds five keys that have a replica in the far region, or five that have none.
 async fn keys(s: &Scenario, are_far: bool) -> Vec<String> {
-    let (far, ns) = (s.shared.shape.nodes[FAR].node.to_string(), Namespace::new("strong").expect("a name"));
+    let (far, ns) = (s.world.shape.nodes[FAR].node.to_string(), Namespace::new("strong").expect("a name"));
     s.at(FAR, async move |node, _| {
         let replicas = |key: &String| node.placement_of(&ns, &Key::new(key.clone()).expect("a key")).expect("placed").replicas;
         let fits = |key: &String| replicas(key).iter().any(|replica| replica.node == far) == are_far;
@@ -110,7 +110,7 @@ fn longest_pause(seed: u64, mutation: Option<Mutation>) -> Duration {
         }
         after_settling(0).await;
         // A second spelling of a peer's address gives a second connection, as a simultaneous dial does.
-        let name = s.shared.shape.nodes[2].name.clone();
+        let name = s.world.shape.nodes[2].name.clone();
         let dial = async move |node: Node, _| {
             let address = format!("{}:{}", turmoil::lookup(name), node.mesh().local_addr().expect("bound").port());
             let result = node.mesh().call_addr(&address, Call::new(ServiceId(99), Bytes::new(), Duration::from_secs(2))).await;

@@ -70,7 +70,7 @@ fn e11_a_namespace_that_evicts_only_expiring_keys_keeps_the_others_in_every_regi
     const CLUSTER_FILE: &str = "[[namespace]]\nname = \"cache\"\nmode = \"eventual\"\nevict = \"expiring\"\n\
                                 [[redis_database]]\nnumber = 0\nnamespace = \"cache\"\n";
     play(&Plan { cluster_file: CLUSTER_FILE, ..plan(None) }, async |s| {
-        lock(&s.shared.budgets).extend((0..DAEMONS).map(|daemon| (daemon, (32 << 10, 16 << 20))));
+        lock(&s.world.budgets).extend((0..DAEMONS).map(|daemon| (daemon, (32 << 10, 16 << 20))));
         s.settle_with_slots().await;
         let value = "v".repeat(1_000);
         send(&s, 0, "SADD tag entry").await;
@@ -97,7 +97,7 @@ fn e11_a_namespace_that_evicts_only_expiring_keys_keeps_the_others_in_every_regi
 #[test]
 fn a_read_protects_a_key_from_eviction_an_inspection_does_not_and_both_are_counted() {
     play(&plan(None), async |s| {
-        lock(&s.shared.budgets).extend((0..DAEMONS).map(|daemon| (daemon, (32 << 10, 16 << 20))));
+        lock(&s.world.budgets).extend((0..DAEMONS).map(|daemon| (daemon, (32 << 10, 16 << 20))));
         s.settle_with_slots().await;
         let value = "v".repeat(1_000);
         send_all(&s, 0, ["read", "inspected"].map(|key| format!("SET {key} {value}"))).await;

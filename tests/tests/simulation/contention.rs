@@ -8,11 +8,11 @@ use http::Method;
 use isochrone_edge::Operator;
 use isochrone_ident::{Key, Namespace};
 use isochrone_node::Mutation;
+use isochrone_simulator::world::elapsed;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use tests::scenario::{Scenario, pause, play};
-use tests::shared::elapsed;
 
 use crate::scripted;
 
@@ -116,7 +116,7 @@ fn q18_after_its_owner_was_partitioned_a_contended_key_has_one_owner_and_no_writ
             s.settle(3).await;
             assert_eq!(contend(&s, "strong/k", elapsed() + Duration::from_secs(6)).await, []);
             let first = owner(0).await;
-            let cut = s.shared.shape.nodes.iter().position(|place| Some(place.node.to_string()) == first).expect("a member");
+            let cut = s.world.shape.nodes.iter().position(|place| Some(place.node.to_string()) == first).expect("a member");
             s.cut(cut, true);
             contend(&s, "strong/k", elapsed() + Duration::from_secs(8)).await;
             s.cut(cut, false);

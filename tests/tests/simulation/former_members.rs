@@ -3,8 +3,9 @@
 use http::Method;
 use isochrone_edge::{DepartureOrder, LifecycleOperator, Operator};
 use isochrone_node::Mutation;
+use isochrone_simulator::world::{Disks, HostCommand};
 use tests::scenario::{Scenario, pause, play};
-use tests::shared::{Disks, HostCommand, lock};
+use tests::shared::lock;
 
 use crate::scripted;
 
@@ -27,7 +28,7 @@ fn e9_a_daemon_that_was_removed_in_a_partition_refuses_sessions_that_have_been_e
             s.cut(2, true);
             let written = s.ask(0, Method::PUT, "/v1/kv/data/k", &[], "new").await;
             pause(6_000).await;
-            let node = s.shared.shape.nodes[2].node;
+            let node = s.world.shape.nodes[2].node;
             s.at(0, async move |daemon, _| daemon.remove_member(node, false).await).await.expect("it is removed");
             pause(5_000).await;
             let (value, pruned) = read(&s, 0, written.text("isochrone-session").expect("a token")).await;
@@ -45,13 +46,13 @@ fn m13_a_daemon_that_has_left_serves_nothing_and_stops_at_once() {
     play(&scripted(None), async |s| {
         s.settle(3).await;
         assert_eq!(s.put(2, "data/k", "v").await, 204);
-        let node = s.shared.shape.nodes[2].node;
+        let node = s.world.shape.nodes[2].node;
         s.at(0, async move |daemon, _| daemon.departure(node, DepartureOrder::Begin).await).await.expect("it begins");
         while s.at(0, async |daemon, _| daemon.status()).await.members.len() > 2 {
             pause(50).await;
         }
         pause(1_500).await;
-        assert_eq!(s.shared.order(2), HostCommand::Stop);
+        assert_eq!(s.world.order(2), HostCommand::Stop);
         for path in ["/v1/kv/data/k", "/v1/kv/data", "/v1/counters/data/n", "/v1/kv/strong/k?consistency=local"] {
             assert_eq!(s.ask(2, Method::GET, path, &[], "").await.status, 503, "{path}");
         }
@@ -66,7 +67,7 @@ fn m12_a_daemon_whose_disk_was_rolled_back_is_shut_out_and_retired() {
             s.settle(3).await;
             pause(5_000).await;
             s.settle(3).await;
-            let live = lock(&s.shared.disks)[2].clone();
+            let live = lock(&s.world.disks)[2].clone();
             let [store, council, strong] = [&live.store, &live.council, &live.strong].map(|disk| disk.after_power_loss(1));
             assert_eq!(s.put(2, "data/k", "v").await, 204);
             pause(1_000).await;
@@ -75,7 +76,7 @@ fn m12_a_daemon_whose_disk_was_rolled_back_is_shut_out_and_retired() {
             for daemon in [0, 1] {
                 s.restart(daemon, true).await;
             }
-            lock(&s.shared.disks)[2] = Disks { store, council, strong, ..live };
+            lock(&s.world.disks)[2] = Disks { store, council, strong, ..live };
             s.restart(2, true).await;
             s.cut(2, false);
             pause(15_000).await;

@@ -6,11 +6,11 @@ use futures_util::future::join;
 use http::Method;
 use isochrone_edge::{DepartureOrder, LifecycleOperator, Operator};
 use isochrone_node::{Mutation, NodeOptions};
-use tests::cache::{Wrong, simulated};
+use isochrone_simulator::cache::{Wrong, simulated};
+use isochrone_simulator::shape::Shape;
 use tests::redis::{CACHE, CLUSTER_FILE, Connection, DATA};
 use tests::run::Plan;
 use tests::scenario::{Scenario, pause, play};
-use tests::shape::Shape;
 use tests::shared::lock;
 
 use crate::scripted;
@@ -82,7 +82,7 @@ fn c2_a_script_that_has_read_an_outdated_key_does_not_bring_it_back() {
         let tune: fn(&mut NodeOptions) = |options| options.hints.age_max = Duration::from_secs(3);
         let plan = Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, tune: Some(tune), ..scripted(mutation) };
         play(&plan, async move |s| {
-            lock(&s.shared.budgets).extend([1, 2, 4, 5].map(|daemon| (daemon, (64 << 10, 1 << 20))));
+            lock(&s.world.budgets).extend([1, 2, 4, 5].map(|daemon| (daemon, (64 << 10, 1 << 20))));
             s.settle_with_slots().await;
             let keys = Vec::from_iter((0..16).map(|key| format!("hash{key}")));
             let write = async |value| {
@@ -92,8 +92,8 @@ fn c2_a_script_that_has_read_an_outdated_key_does_not_bring_it_back() {
             };
             let cut = |is_cut| {
                 for (one, other) in [0, 3].into_iter().flat_map(|one| [1, 2, 4, 5].map(|other| (one, other))) {
-                    lock(&s.shared.net).cut(one, other, is_cut);
-                    lock(&s.shared.net).cut(other, one, is_cut);
+                    lock(&s.world.net).cut(one, other, is_cut);
+                    lock(&s.world.net).cut(other, one, is_cut);
                 }
             };
             write("old").await;
@@ -131,12 +131,12 @@ fn c2_a_daemon_that_lapses_again_while_it_catches_up_keeps_receiving() {
         let tune: fn(&mut NodeOptions) = |options| options.hints.age_max = Duration::from_millis(300);
         play(&Plan { cluster_file: CLUSTER_FILE, tune: Some(tune), ..scripted(mutation) }, async |s| {
             s.settle(3).await;
-            lock(&s.shared.disks)[2].store.slow_syncs(Duration::from_millis(400));
+            lock(&s.world.disks)[2].store.slow_syncs(Duration::from_millis(400));
             for round in 0..400 {
                 send(&s, round % 2, [CACHE, DATA, DATA][round % 3], &format!("SET key{} {round}", round % 50)).await;
                 pause(50).await;
             }
-            lock(&s.shared.disks)[2].store.slow_syncs(Duration::ZERO);
+            lock(&s.world.disks)[2].store.slow_syncs(Duration::ZERO);
             pause(5_000).await;
             send(&s, 0, DATA, "SET last arrived").await;
             pause(5_000).await;
@@ -232,7 +232,7 @@ fn c5_a_member_survives_a_delete_although_a_later_change_has_arrived_before_it()
 /// Three regions of one daemon. Daemon 0 has budgets of 64 KiB for the cache and 1 MiB for durable data.
 fn with_small_daemon<T: 'static>(mutation: Option<Mutation>, script: impl AsyncFnOnce(&Scenario) -> T + 'static) -> T {
     play(&Plan { cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
-        lock(&s.shared.budgets).insert(0, (64 << 10, 1 << 20));
+        lock(&s.world.budgets).insert(0, (64 << 10, 1 << 20));
         s.settle(3).await;
         script(&s).await
     })
@@ -306,8 +306,8 @@ fn c1_a_late_write_does_not_replace_a_newer_one_that_was_evicted() {
             send(s, 1, CACHE, "SET page new").await;
             turn_over(s).await;
             // Daemon 2 still does not hear from the later writer.
-            lock(&s.shared.net).cut(0, 2, false);
-            lock(&s.shared.net).cut(2, 0, false);
+            lock(&s.world.net).cut(0, 2, false);
+            lock(&s.world.net).cut(2, 0, false);
             pause(8_000).await;
             send(s, 0, CACHE, "GET page").await
         })
@@ -357,7 +357,7 @@ fn c2_an_http_removal_takes_effect_although_the_region_has_begun_the_set_again()
 fn c1_a_daemon_that_is_no_replica_does_not_serve_its_own_write_once_the_replica_has_evicted_a_later_one() {
     let old_values = |mutation| {
         play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
-            lock(&s.shared.budgets).insert(0, (64 << 10, 1 << 20));
+            lock(&s.world.budgets).insert(0, (64 << 10, 1 << 20));
             s.settle_with_slots().await;
             // Daemon 3 keeps its writes for the member that is away. Its neighbour 0 is the replica of half of them.
             s.stop(2).await;
@@ -385,7 +385,7 @@ fn c1_a_daemon_that_is_no_replica_does_not_serve_its_own_write_once_the_replica_
 fn c2_a_removal_at_a_daemon_that_is_no_replica_takes_effect_although_the_replica_has_just_evicted_the_set() {
     let survivors = |mutation| {
         play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
-            lock(&s.shared.budgets).insert(0, (64 << 10, 1 << 20));
+            lock(&s.world.budgets).insert(0, (64 << 10, 1 << 20));
             s.settle_with_slots().await;
             let filling = format!(r#"{{"set": {{"field": "{}"}}}}"#, "x".repeat(10_000));
             let mut count = 0;
@@ -471,7 +471,7 @@ fn c2_every_command_that_misses_an_evicted_key_invalidates_it_elsewhere_and_an_a
 fn c2_a_removal_at_a_new_replica_takes_effect_although_the_old_one_had_evicted_the_key() {
     let survivors = |mutation| {
         play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
-            lock(&s.shared.budgets).insert(0, (64 << 10, 1 << 20));
+            lock(&s.world.budgets).insert(0, (64 << 10, 1 << 20));
             s.settle_with_slots().await;
             for key in 0..20 {
                 send(&s, 1, CACHE, &format!("SADD set{key} old")).await;
@@ -479,7 +479,7 @@ fn c2_a_removal_at_a_new_replica_takes_effect_although_the_old_one_had_evicted_t
             pause(2_500).await;
             displace(&s, 0).await;
             pause(2_500).await;
-            let leaving = s.shared.shape.nodes[0].node;
+            let leaving = s.world.shape.nodes[0].node;
             s.at(0, async move |node, _| node.departure(leaving, DepartureOrder::Begin).await).await.expect("it begins");
             let epoch = async || s.at(3, async |node, _| node.status().placement.epoch_eventual).await;
             let first_epoch = epoch().await;

@@ -6,10 +6,10 @@ use std::time::Duration;
 use futures_util::future::{join, join_all, join3};
 use isochrone_edge::{DepartureOrder, LifecycleOperator, Operator};
 use isochrone_node::Mutation;
+use isochrone_simulator::shape::Shape;
 use tests::redis::{CACHE, CLUSTER_FILE, Connection, DATA, PAIR, Reply};
 use tests::run::Plan;
 use tests::scenario::{pause, play};
-use tests::shape::Shape;
 use tests::shared::lock;
 
 use crate::full_caches::send;
@@ -26,7 +26,7 @@ fn r3_a_read_waits_for_the_write_at_a_silent_home_until_that_is_declared_dead() 
             let keys = Vec::from_iter((0..30).map(|key| format!("key{key}")));
             join_all(keys.iter().map(async |key| send(&s, 2, PAIR, &format!("SET {key} old")).await)).await;
             pause(2_000).await;
-            lock(&s.shared.net).cut(0, 1, true);
+            lock(&s.world.net).cut(0, 1, true);
             join_all(keys.iter().map(async |key| send(&s, 2, PAIR, &format!("SET {key} new")).await)).await;
             s.cut(0, true);
             pause(1_300).await;
@@ -63,7 +63,7 @@ fn c3_a_read_whose_copy_is_invalidated_waits_for_the_restarting_replica() {
             }
             s.stop(0).await;
             // It stays in its startup while it waits for this connection.
-            lock(&s.shared.net).cut(0, 1, true);
+            lock(&s.world.net).cut(0, 1, true);
             s.restart(0, true).await;
             pause(300).await;
             s.set_delay([0, 2], Duration::from_millis(200));
@@ -85,7 +85,7 @@ fn c3_a_region_reads_no_older_value_when_a_home_moves() {
             for writer in [1, 4] {
                 s.set_delay([0, writer], Duration::from_millis(300));
             }
-            let leaving = s.shared.shape.nodes[3].node;
+            let leaving = s.world.shape.nodes[3].node;
             s.at(3, async move |node, _| node.departure(leaving, DepartureOrder::Begin).await).await.expect("it begins");
             let epoch = async || s.at(0, async |node, _| node.status().placement.epoch_eventual).await;
             let first_epoch = epoch().await;
@@ -114,7 +114,7 @@ fn c3_a_transaction_that_holds_locks_commits_although_its_home_moves() {
         play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
             s.settle_with_slots().await;
             s.set_delay([0, 3], Duration::from_millis(50));
-            let leaving = s.shared.shape.nodes[0].node;
+            let leaving = s.world.shape.nodes[0].node;
             s.at(0, async move |node, _| node.departure(leaving, DepartureOrder::Begin).await).await.expect("it begins");
             let epoch = async || s.at(3, async |node, _| node.status().placement.epoch_eventual).await;
             let first_epoch = epoch().await;

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use http::Method;
 use isochrone_node::{Mutation, NodeOptions};
+use isochrone_simulator::shape::Shape;
+use isochrone_simulator::world::elapsed;
 use tests::run::Plan;
 use tests::scenario::{Scenario, pause, play};
-use tests::shape::Shape;
-use tests::shared::elapsed;
 
 use crate::scripted;
 

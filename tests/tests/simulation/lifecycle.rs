@@ -6,11 +6,12 @@ use isochrone_edge::{DepartureOrder, DepartureProgress, LifecycleOperator, Opera
 use isochrone_gossip::certs::LEAF_VALIDITY;
 use isochrone_gossip::{RenewalOptions, SealKey, SealedIssuer};
 use isochrone_node::Mutation;
-use tests::clocks::EPOCH;
+use isochrone_simulator::clocks::EPOCH;
+use isochrone_simulator::shape::Shape;
+use isochrone_simulator::world::HostCommand;
 use tests::run::{Plan, TurnoverPlan};
 use tests::scenario::{SETTLED, Scenario, after_settling, pause, play};
-use tests::shape::Shape;
-use tests::shared::{HostCommand, lock};
+use tests::shared::lock;
 use tests::violation::ViolationKind;
 
 use crate::{TIME, check, run_alone, scripted};
@@ -33,7 +34,7 @@ fn m11_leaving_without_delivering_the_last_writes_is_caught() {
 }
 
 async fn order(s: &Scenario, daemon: usize, order: DepartureOrder) -> Result<DepartureProgress, OperatorRefusal> {
-    let id = s.shared.shape.nodes[daemon].node;
+    let id = s.world.shape.nodes[daemon].node;
     s.at(daemon, async move |node, _| node.departure(id, order).await).await
 }
 
@@ -45,7 +46,7 @@ fn m11_the_only_voter_leaves_across_a_crash_and_the_council_survives() {
         assert_eq!((s.put(0, "strong/k", "v").await, s.put(0, "data/k", "v").await), (201, 204));
         order(&s, 0, DepartureOrder::Begin).await.expect("it begins");
         s.restart(0, true).await;
-        while s.shared.order(0) != HostCommand::Stop {
+        while s.world.order(0) != HostCommand::Stop {
             pause(100).await;
         }
         assert_eq!(s.fatal_error(0), None);
@@ -81,7 +82,7 @@ fn m11_a_cancelled_departure_moves_data_back_and_if_all_leave_at_once_one_stays_
         for daemon in 0..3 {
             order(&s, daemon, DepartureOrder::Begin).await.expect("it begins");
         }
-        let staying = || Vec::from_iter((0..3).filter(|&daemon| s.shared.order(daemon) == HostCommand::Serve));
+        let staying = || Vec::from_iter((0..3).filter(|&daemon| s.world.order(daemon) == HostCommand::Serve));
         while staying().len() > 1 || order(&s, staying()[0], DepartureOrder::Look).await.ok() != Some(DepartureProgress::Staying) {
             pause(200).await;
         }
@@ -98,12 +99,12 @@ fn outlives_its_certificates(is_delegated: bool) -> bool {
     play(&scripted(None), async move |s| {
         let path = |stem: &str, daemon: usize| dir.path().join(format!("{stem}{daemon}"));
         let options = |n| (n, RenewalOptions { file: path("renewed", n), seal_key: path("seal", n), check_every: Duration::from_secs(2) });
-        lock(&s.shared.renewals).extend((0..3).map(options));
-        *lock(&s.shared.certificate_expiry) = SETTLED;
+        lock(&s.world.renewals).extend((0..3).map(options));
+        *lock(&s.world.certificate_expiry) = SETTLED;
         s.settle(3).await;
         if is_delegated {
             let seal = SealKey::from_pem(seal.as_bytes()).expect("reads");
-            let issuer = SealedIssuer::create(&s.shared.authority, &seal, EPOCH, LEAF_VALIDITY).expect("made");
+            let issuer = SealedIssuer::create(&s.world.authority, &seal, EPOCH, LEAF_VALIDITY).expect("made");
             let order = RenewalOrder::Delegate(serde_json::to_vec(&issuer).expect("JSON").into());
             s.at(0, async |node, _| node.renewal(order).await).await.expect("it is stored");
         }

@@ -24,13 +24,13 @@ mod traffic;
 use std::time::Duration;
 
 use isochrone_node::{Mutation, NodeOptions};
+use isochrone_simulator::shape::Shape;
 use tests::clients::script::{ScriptOp, ScriptedRequest};
 use tests::faults::{Fault, Planned};
 use tests::model::typed::CrdtOp;
 use tests::run::Plan;
 use tests::scenario::{pause, play};
 use tests::seeds::{TIME, check, check_all, run_alone};
-use tests::shape::Shape;
 use tests::shared::lock;
 use tests::violation::{RunViolation, ViolationKind};
 
@@ -185,24 +185,24 @@ fn e7_a_read_repair_that_arrives_after_the_tombstone_was_collected_is_caught() {
     };
     let is_resurrected = |mutation| {
         play(&Plan { shape: Some(Shape::of(3, 1, false, 1)), tune: Some(tune), ..scripted(mutation) }, async |s| {
-            lock(&s.shared.clocks).fill(tests::clocks::Clock::default());
+            lock(&s.world.clocks).fill(isochrone_simulator::clocks::Clock::default());
             s.settle(3).await;
             // Daemon 0 hears from 1 first.
             s.set_delay([0, 1], Duration::from_millis(10));
             pause(2_000).await;
-            lock(&s.shared.net).cut(2, 1, true);
+            lock(&s.world.net).cut(2, 1, true);
             assert!(s.put(2, "data/k", &"v".repeat(700)).await < 300);
             pause(250).await;
-            lock(&s.shared.net).limit(0, 1, 600);
+            lock(&s.world.net).limit(0, 1, 600);
             assert_eq!(s.ask(0, http::Method::GET, "/v1/kv/data/k", &[("isochrone-consistency", "quorum")], "").await.status, 200);
-            lock(&s.shared.net).cut(2, 1, false);
+            lock(&s.world.net).cut(2, 1, false);
             assert!(s.ask(2, http::Method::DELETE, "/v1/kv/data/k", &[], "").await.status.is_success());
             for records in [1, 0] {
                 while s.at(1, async |node, _| node.store().stats().keys).await != records {
                     pause(20).await;
                 }
             }
-            lock(&s.shared.net).heal();
+            lock(&s.world.net).heal();
             pause(3_000).await;
             s.value(1, "data/k").await != "404"
         })

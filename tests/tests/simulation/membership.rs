@@ -2,9 +2,9 @@
 
 use isochrone_edge::Operator;
 use isochrone_node::Mutation;
+use isochrone_simulator::shape::Shape;
 use tests::run::Plan;
 use tests::scenario::{pause, play};
-use tests::shape::Shape;
 use tests::shared::lock;
 
 use crate::scripted;
@@ -13,10 +13,10 @@ use crate::scripted;
 fn m9_a_daemon_that_bootstrapped_by_mistake_and_a_wiped_bootstrap_node_exit() {
     let writes = |mutation| {
         play(&scripted(mutation), async |s| {
-            lock(&s.shared.joins).insert(2, Vec::new());
+            lock(&s.world.joins).insert(2, Vec::new());
             s.settle(2).await;
             // Its seed is unreachable at first.
-            lock(&s.shared.joins).insert(2, vec![0]);
+            lock(&s.world.joins).insert(2, vec![0]);
             s.cut(2, true);
             s.restart(2, true).await;
             pause(6_000).await;
@@ -38,10 +38,10 @@ fn m9_a_daemon_that_bootstrapped_by_mistake_and_a_wiped_bootstrap_node_exit() {
 fn m9_a_daemon_told_to_bootstrap_joins_instead_if_a_seed_has_a_cluster() {
     let plan = Plan { tune: Some(|options| options.found = options.join.len() == 3), ..scripted(None) };
     play(&plan, async |s| {
-        lock(&s.shared.joins).extend([(0, vec![0, 1, 2]), (1, vec![1, 0]), (2, vec![2])]);
+        lock(&s.world.joins).extend([(0, vec![0, 1, 2]), (1, vec![1, 0]), (2, vec![2])]);
         s.cut(2, true);
         s.settle(2).await;
-        lock(&s.shared.joins).insert(2, vec![0, 1, 2]);
+        lock(&s.world.joins).insert(2, vec![0, 1, 2]);
         s.restart(2, false).await;
         s.cut(2, false);
         s.settle(3).await;
@@ -55,7 +55,7 @@ fn a_daemon_removed_while_it_accepts_writes_loses_none_and_exits() {
         play(&Plan { shape: Some(Shape::of(4, 1, false, 1)), ..scripted(mutation) }, async |s| {
             s.settle(4).await;
             pause(3_000).await;
-            let gone = s.shared.shape.nodes[2].node;
+            let gone = s.world.shape.nodes[2].node;
             let remove = s.at(0, async move |node, _| {
                 while node.remove_member(gone, false).await.is_err() {
                     pause(200).await;

@@ -5,10 +5,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use http::Method;
 use isochrone_edge::{ApplyRequest, Operator};
+use isochrone_simulator::shape::Shape;
+use isochrone_simulator::world::elapsed;
 use tests::run::Plan;
 use tests::scenario::{Scenario, pause, play};
-use tests::shape::Shape;
-use tests::shared::{elapsed, lock};
+use tests::shared::lock;
 
 const KEYS: usize = 24;
 const REMOVED: &str = "removed_namespaces = ['orders']";
@@ -120,11 +121,11 @@ fn n2_a_daemon_that_has_not_heard_that_the_name_is_in_use_again_deletes_no_new_k
         apply(&s, 0, REMOVED).await.expect("removed");
         pause(45_000).await;
         let leader = s.at(0, async |node, _| node.status()).await.council.leader;
-        assert_eq!(leader, Some(s.shared.shape.nodes[0].node.to_string()));
+        assert_eq!(leader, Some(s.world.shape.nodes[0].node.to_string()));
         s.set_delay([0, 3], Duration::from_millis(10));
         let partition = async {
             pause(100).await;
-            lock(&s.shared.net).cut(0, 3, true);
+            lock(&s.world.net).cut(0, 3, true);
         };
         let text = declared("strong", 3);
         tokio::join!(apply(&s, 0, &text), partition).0.expect("declared");

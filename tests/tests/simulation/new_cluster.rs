@@ -1,13 +1,13 @@
 //! What "ready" promises in a cluster that has just formed (C3).
 
+use isochrone_simulator::shape::Shape;
 use tests::run::Plan;
 use tests::scenario::{Scenario, pause, play};
-use tests::shape::Shape;
 
 use crate::scripted;
 
 async fn until_ready(s: &Scenario) {
-    for daemon in 0..s.shared.shape.nodes.len() {
+    for daemon in 0..s.world.shape.nodes.len() {
         pause(5).await;
         while !s.at(daemon, async |node, _| node.is_ready()).await {
             pause(5).await;

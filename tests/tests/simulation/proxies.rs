@@ -2,9 +2,9 @@
 
 use isochrone_node::Mutation;
 use isochrone_proxy::planted::PlantedBug;
+use isochrone_simulator::shape::Shape;
 use tests::faults::{Fault, Planned};
 use tests::run::{Plan, run};
-use tests::shape::Shape;
 use tests::violation::ViolationKind;
 
 use crate::{TIME, at};

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use futures_util::future::join_all;
 use isochrone_ident::Slot;
 use isochrone_node::{Mutation, NodeOptions};
+use isochrone_simulator::shape::Shape;
 use tests::redis::{CACHE, CLUSTER_FILE, Connection, DATA, Reply};
 use tests::run::Plan;
 use tests::scenario::{Scenario, pause, play};
-use tests::shape::Shape;
 use tests::shared::lock;
 
 use crate::scripted;
@@ -53,7 +53,7 @@ async fn expect(s: &Scenario, daemon: usize, command: &str, reply: &str) {
 }
 
 async fn expect_everywhere(s: &Scenario, command: &str, reply: &str) {
-    join_all((0..s.shared.shape.nodes.len()).map(|daemon| expect(s, daemon, command, reply))).await;
+    join_all((0..s.world.shape.nodes.len()).map(|daemon| expect(s, daemon, command, reply))).await;
 }
 
 async fn flush(s: &Scenario, daemon: usize) {
@@ -64,7 +64,7 @@ async fn flush(s: &Scenario, daemon: usize) {
 }
 
 pub(super) fn set_partition(s: &Scenario, is_cut: bool) {
-    let mut net = lock(&s.shared.net);
+    let mut net = lock(&s.world.net);
     for (far, near) in FAR.into_iter().flat_map(|far| (0..DAEMONS).filter(|near| !FAR.contains(near)).map(move |near| (far, near))) {
         net.cut(far, near, is_cut);
         net.cut(near, far, is_cut);

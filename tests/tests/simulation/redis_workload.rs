@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use isochrone_node::Mutation;
+use isochrone_simulator::shape::Shape;
 use tests::faults::{Fault, Planned};
 use tests::run::Plan;
-use tests::shape::Shape;
 use tests::violation::ViolationKind;
 
 use crate::{at, check, check_all, run_alone};

@@ -5,9 +5,9 @@ use std::time::Duration;
 use http::Method;
 use isochrone_edge::{ApplyRequest, Operator};
 use isochrone_node::{Mutation, NodeOptions};
+use isochrone_simulator::shape::Shape;
 use tests::run::Plan;
 use tests::scenario::{Scenario, pause, play};
-use tests::shape::Shape;
 use tests::shared::lock;
 
 use super::{TIME, check};
@@ -33,7 +33,7 @@ async fn settle(s: &Scenario) {
 
 /// The daemon of each region that is no gateway, which is the one with the highest id.
 fn leaves(s: &Scenario) -> [usize; 3] {
-    [0, 1, 2].map(|region| (region..DAEMONS).step_by(3).max_by_key(|n| s.shared.shape.nodes[*n].node).expect("a daemon"))
+    [0, 1, 2].map(|region| (region..DAEMONS).step_by(3).max_by_key(|n| s.world.shape.nodes[*n].node).expect("a daemon"))
 }
 
 async fn apply(s: &Scenario, daemon: usize, text: &str) {
@@ -42,7 +42,7 @@ async fn apply(s: &Scenario, daemon: usize, text: &str) {
 }
 
 async fn has_connection(s: &Scenario, from: usize, to: usize) -> bool {
-    let to = s.shared.shape.nodes[to].node;
+    let to = s.world.shape.nodes[to].node;
     s.at(from, async move |node, _| node.mesh().has_open_connection(to)).await
 }
 
@@ -81,7 +81,7 @@ fn m16_a_running_cluster_becomes_sparse_closes_idle_connections_works_from_cold_
         let voters =
             s.at(0, async |node, _| node.status().members).await.into_iter().filter(|member| member.voter).map(|member| member.node);
         let voters: Vec<String> = voters.collect();
-        let is_learner = |n: &usize| !voters.contains(&s.shared.shape.nodes[*n].node.to_string());
+        let is_learner = |n: &usize| !voters.contains(&s.world.shape.nodes[*n].node.to_string());
         let leaf = leaves(&s).into_iter().find(is_learner).expect("a leaf that is no voter");
         let connected = async || {
             let all = futures_util::future::join_all((0..DAEMONS).map(|to| has_connection(&s, leaf, to))).await;
@@ -111,7 +111,7 @@ fn e14_the_clusters_watermark_does_not_pass_a_write_that_a_replica_lacks() {
             // The writer still reaches its gateways, which still reach the other regions. Only the writer has the key.
             apply(&s, 0, "mesh = 'sparse'\n[[namespace]]\nname = 'one'\nmode = 'eventual'\nreplicas = 1").await;
             for other in (0..DAEMONS).filter(|other| other % 3 != writer % 3) {
-                lock(&s.shared.net).cut(writer, other, true);
+                lock(&s.world.net).cut(writer, other, true);
             }
             let mut tokens = Vec::new();
             for key in 0..6 {

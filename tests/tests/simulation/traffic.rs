@@ -35,7 +35,7 @@ fn noise(seed: u64, bytes: usize) -> String {
 }
 
 fn sent_between_regions(s: &Scenario) -> u64 {
-    let net = lock(&s.shared.net);
+    let net = lock(&s.world.net);
     let links = (0..DAEMONS).flat_map(|from| (0..DAEMONS).map(move |to| (from, to)));
     links.filter(|(from, to)| from % REGIONS != to % REGIONS).map(|(from, to)| net.sent_bytes(from, to)).sum()
 }

@@ -52,13 +52,15 @@ const SEEDED: &[&str] = &[
     "daemon/council/src",
     "daemon/store/src",
     "daemon/command/src",
+    "daemon/listener/src",
+    "daemon/http/src",
     "daemon/edge/src",
     "daemon/resp/src",
     "daemon/proxy/src",
     "daemon/node/src",
 ];
 const SEEDED_EXEMPT: &[&str] = &[
-    "daemon/edge/src/system_clock.rs",           // for callers that supply no clock
+    "daemon/http/src/system_clock.rs",           // for callers that supply no clock
     "daemon/proxy/src/upstream/dns/exchange.rs", // query IDs must be unpredictable; simulations supply their own resolver
     "gossip/src/congestion.rs",                  // quinn passes it the time as an `Instant`
     "gossip/src/emulation.rs",                   // delays real packets, on a separate thread
@@ -511,6 +513,8 @@ fn a_forbidden_dependency_is_detected() {
         ("daemon/command", "isochrone-edge.workspace = true"),
         ("daemon/command", "hyper.workspace = true"),
         ("daemon/edge", "isochrone-gossip.workspace = true"),
+        ("daemon/resp", "isochrone-http.workspace = true"),
+        ("daemon/proxy", "isochrone-edge.workspace = true"),
         ("daemon/proxy", "quinn.workspace = true"),
         ("daemon/node", "isochrone-proxy.workspace = true"),
         ("daemon/proxy", "isochrone-node.workspace = true"),

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use http::{Method, Response, StatusCode};
+use isochrone_listener::auth::ClientIdentity;
 
 use super::{Admin, AdminTarget};
 use crate::Refusal;
-use crate::auth::ClientIdentity;
 use crate::body::ResponseBody;
 use crate::path::QueryParameters;
 use crate::problem::{ApiProblem, Kind};
@@ -44,10 +44,6 @@ pub trait AuditLog: Send + Sync + 'static {
     /// The events from `since` on, in seconds since 1970, as JSON lines. With `follow`, the stream continues with new ones.
     fn events(&self, since: u64, follow: bool) -> BoxFuture<'_, Result<BoxStream<'static, Bytes>, Refusal>>;
 }
-
-/// In the extensions of a vendor-compatible purge: the token that sent it, as in [`AuditRecord::actor`].
-#[derive(Debug, Clone)]
-pub struct AuditActor(pub String);
 
 /// A request that is being executed. If it is dropped, the request is recorded as unconfirmed, so disconnecting hides nothing.
 pub(super) struct PendingAudit {

@@ -1,12 +1,12 @@
 //! The routes behind `isochrone join-token` and `isochrone join` (rule M15).
 
 use http::{Method, Response, request};
+use isochrone_listener::meter::refused;
 use serde::de::DeserializeOwned;
 
 use super::audit::PendingAudit;
 use super::{Admin, DOCUMENT, DocumentLimit, json, no_content};
 use crate::body::ResponseBody;
-use crate::meter::refused;
 use crate::operator::{EnrollError, EnrollRequest, EnrollmentOperator, OperatorRefusal};
 use crate::problem::{ApiProblem, Kind};
 use crate::upload::RequestBody;

@@ -1,11 +1,11 @@
 //! The `monitor` right: the routes that it opens, and what is redacted from their responses.
 
 use http::Uri;
+use isochrone_listener::auth::{ClientIdentity, Right};
 use serde_json::{Value, json};
 
 use super::AdminTarget;
 use crate::api::forbidden;
-use crate::auth::{ClientIdentity, Right};
 use crate::operator::ReplicationReport;
 use crate::problem::ApiProblem;
 

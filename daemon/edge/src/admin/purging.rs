@@ -3,9 +3,10 @@
 use futures_util::StreamExt;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Response, request};
+use isochrone_listener::auth::AuditActor;
 use serde_json::Value;
 
-use super::audit::{AuditActor, actor_of};
+use super::audit::actor_of;
 use super::{Admin, AdminTarget, PURGE, json, progress_line};
 use crate::Refusal;
 use crate::body::ResponseBody;

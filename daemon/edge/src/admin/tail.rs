@@ -1,9 +1,9 @@
 //! The route of `isochrone tail`. It needs the `admin` right, because it shows clients' addresses and URLs.
 
 use http::{Response, request};
+use isochrone_listener::auth::ClientIdentity;
 
 use super::Admin;
-use crate::auth::ClientIdentity;
 use crate::body::ResponseBody;
 use crate::problem::ApiProblem;
 use crate::upload::RequestBody;

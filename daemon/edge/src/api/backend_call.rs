@@ -5,6 +5,7 @@ use bytes::{BufMut, Bytes};
 use http::header::{CONNECTION, ETAG};
 use http::{HeaderValue, Method, StatusCode};
 use isochrone_command::{NamespaceView, Preconditions, ReadCommand, Refusal, Served, SessionToken, WriteCommand, WriteOp, Written};
+use isochrone_http::http1::{begin, end_with_length, put_field};
 use isochrone_ident::{Key, Namespace};
 use tokio::time::Instant;
 
@@ -14,7 +15,6 @@ use super::write::content_type_of;
 use super::{Api, cached_namespace};
 use crate::budget::HeldBytes;
 use crate::headers::{self, HeaderSink};
-use crate::http1::{begin, end_with_length, put_field};
 use crate::http1_server::{SimpleCommand, SimpleRead, SimpleWrite};
 use crate::meter::RequestInFlight;
 use crate::problem::ApiProblem;

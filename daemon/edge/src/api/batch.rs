@@ -39,6 +39,9 @@ use tokio::time::{Instant, sleep_until};
 
 use self::large_value::LargeValue;
 pub(super) use self::line::text_or_base64;
+use isochrone_http::limits::EdgeLimits;
+use isochrone_listener::meter::refused;
+
 use self::line::{LineKey, LineRequest, LineResult, LineWorker, parse};
 use self::lines::{BatchLine, BatchLines};
 use self::results::ResultQueue;
@@ -47,8 +50,6 @@ use super::typed::check_no_content_encoding;
 use super::{Api, RoutedRequest};
 use crate::body::ResponseBody;
 use crate::headers;
-use crate::limits::EdgeLimits;
-use crate::meter::refused;
 use crate::problem::{ApiProblem, Kind};
 use crate::upload::{self, RequestBody};
 

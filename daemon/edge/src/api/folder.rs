@@ -1,9 +1,9 @@
 //! The one WebDAV response that sccache needs before it writes: that a key's folder exists. Keys are flat, so every folder does.
 
 use http::{Response, StatusCode, request};
+use isochrone_listener::auth::{ClientIdentity, Right};
 
 use super::{Api, whole};
-use crate::auth::{ClientIdentity, Right};
 use crate::body::ResponseBody;
 use crate::problem::ApiProblem;
 use crate::route::{RouteId, namespace};

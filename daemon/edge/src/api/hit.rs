@@ -6,19 +6,19 @@ use bytes::{BufMut, Bytes};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method, StatusCode};
 use isochrone_command::{Object, Served};
+use isochrone_http::http1::{Content, begin, end_with_length, put_field};
+use isochrone_http::sendfile::FILE_BYTES_MIN;
 use isochrone_ident::{Key, WallMicros};
+use isochrone_listener::auth::ClientIdentity;
 use tokio::time::Instant;
 
 use super::Api;
 use super::read::{ABSENT, KV, PREFIX, put_kind, put_source, put_validity, session_text};
-use crate::auth::ClientIdentity;
 use crate::budget::SMALL_BYTES;
 use crate::cors;
 use crate::headers::{self, HeaderSink};
-use crate::http1::{Content, begin, end_with_length, put_field};
 use crate::http1_server::SimpleRead;
 use crate::problem::{ApiProblem, Kind};
-use crate::sendfile::FILE_BYTES_MIN;
 
 /// The response body for an absent key.
 static NOT_FOUND: LazyLock<Bytes> = LazyLock::new(|| Kind::NotFound.because(ABSENT).line().into());

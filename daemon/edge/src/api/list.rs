@@ -5,11 +5,11 @@ use http::header::LINK;
 use http::{HeaderValue, Response};
 use isochrone_command::{ListCommand, ListPage, Listed, Refusal};
 use isochrone_ident::{Key, Kind, Namespace, WallMicros};
+use isochrone_listener::auth::Right;
 use serde_json::{Map, Value};
 
 use super::typed::check_mode;
 use super::{Api, RoutedRequest, cache_namespace, effective_level, whole};
-use crate::auth::Right;
 use crate::body::ResponseBody;
 use crate::headers;
 use crate::path::encode;

@@ -11,14 +11,15 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use isochrone_command::{
     FastRead, Level, Matcher, Mode, NamespaceView, Object, ReadCommand, Receipt, Refusal, Served, SessionToken, Source,
 };
+use isochrone_http::http1::put_decimal;
 use isochrone_ident::{Key, Namespace, WallMicros};
+use isochrone_listener::auth::Right;
 use tokio::time::Instant;
 
 use super::{
     Api, RoutedRequest, cache_namespace, cached_namespace, coding, effective_level, header_bytes, public_host_name, without_body,
     wrong_mode,
 };
-use crate::auth::Right;
 use crate::body::ResponseBody;
 use crate::headers::{self, CACHE_STATUS, HeaderSink, ISOCHRONE_CONSISTENCY, ISOCHRONE_SESSION};
 use crate::problem::{ApiProblem, Kind, PROBLEM_JSON};
@@ -82,7 +83,7 @@ impl Api {
         if key.is_empty() || key.len() > Key::BYTES_MAX || key.contains('%') {
             return None;
         }
-        let reader = self.0.auth.identify(request.headers()).ok().filter(|who| who.may(Right::Read, Some(ns)))?;
+        let reader = crate::auth::identify(&self.0.auth, request.headers()).ok().filter(|who| who.may(Right::Read, Some(ns)))?;
         let served = self.read_from_memory(ns, key, fast_path_session(request.headers())?)?;
         let (method, origin) = (request.method().clone(), request.headers().get(ORIGIN).cloned());
         let conditions = ReadConditions::of(&method, request.headers());
@@ -201,7 +202,7 @@ pub(super) fn put_source(sink: &mut impl HeaderSink, served: &Served, now: WallM
 /// Writes the validator and freshness headers.
 pub(super) fn put_validity(sink: &mut impl HeaderSink, object: &Object, receipt: &Receipt, now: WallMicros) {
     sink.add(ETAG, |out| headers::put_etag(out, &object.version));
-    sink.add(AGE, |out| headers::put_decimal(out, receipt.age_ms.unwrap_or(0) / 1000));
+    sink.add(AGE, |out| put_decimal(out, receipt.age_ms.unwrap_or(0) / 1000));
     put_cache_control(sink, receipt.consistency, remaining_ttl(object, now));
 }
 
@@ -311,7 +312,7 @@ fn put_cache_status(out: &mut Vec<u8>, source: Source, ttl_seconds: Option<u64>)
 
 pub(super) fn put_labelled(out: &mut Vec<u8>, label: &[u8], number: u64) {
     out.put_slice(label);
-    headers::put_decimal(out, number);
+    put_decimal(out, number);
 }
 
 fn content_range(part: Option<(usize, usize)>, length: usize) -> HeaderValue {
@@ -319,13 +320,13 @@ fn content_range(part: Option<(usize, usize)>, length: usize) -> HeaderValue {
         out.put_slice(b"bytes ");
         match part {
             Some((from, to)) => {
-                headers::put_decimal(out, from as u64);
+                put_decimal(out, from as u64);
                 out.put_u8(b'-');
-                headers::put_decimal(out, to as u64 - 1);
+                put_decimal(out, to as u64 - 1);
             }
             None => out.put_u8(b'*'),
         }
         out.put_u8(b'/');
-        headers::put_decimal(out, length as u64);
+        put_decimal(out, length as u64);
     })
 }

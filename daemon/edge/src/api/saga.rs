@@ -10,6 +10,7 @@ use isochrone_command::{
     HttpCall, Refusal, SagaAct, SagaBegin, SagaId, SagaList, SagaLookup, SagaResponse, SagaState, SagaView, StepResult, StepView,
 };
 use isochrone_ident::WallMicros;
+use isochrone_listener::auth::{ClientIdentity, Right};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -20,7 +21,7 @@ use super::read::with_problem;
 use super::typed::check_json;
 use super::write::written_headers;
 use super::{Api, RoutedRequest, forbidden, json_line, whole};
-use crate::auth::{ClientIdentity, Right, SAGAS};
+use crate::auth::SAGAS;
 use crate::body::ResponseBody;
 use crate::headers;
 use crate::json;

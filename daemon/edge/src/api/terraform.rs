@@ -9,13 +9,13 @@ use isochrone_command::{
     Condition, KeyRequirement, Level, Mode, Object, TransactionAct, TransactionCommand, TransactionOp, TransactionResult,
 };
 use isochrone_ident::{Key, Namespace};
+use isochrone_listener::auth::Right;
 use serde::Deserialize;
 use tokio::time::Instant;
 
 use super::read::ParsedRead;
 use super::write::timed_out;
 use super::{Api, RoutedRequest, empty, whole, wrong_mode};
-use crate::auth::Right;
 use crate::body::ResponseBody;
 use crate::json;
 use crate::problem::{ApiProblem, Kind};

@@ -16,6 +16,7 @@ use isochrone_command::{
     TransactionResult, revision_version,
 };
 use isochrone_ident::{Key, Namespace, Version};
+use isochrone_listener::auth::{ClientIdentity, Right};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -25,7 +26,6 @@ use super::fingerprint::RequestFingerprint;
 use super::typed::check_json;
 use super::write::{content_type_of, written_headers};
 use super::{Api, RoutedRequest, json_line, wrong_mode};
-use crate::auth::{ClientIdentity, Right};
 use crate::body::ResponseBody;
 use crate::headers;
 use crate::json;

@@ -8,14 +8,15 @@ use isochrone_command::{
     IdempotencyKey, Level, Mode, NamespaceView, Refusal, SessionToken, TypedOp, TypedRead, TypedServed, TypedWrite, TypedWritten,
     describe_kind,
 };
+use isochrone_http::http1::put_decimal;
 use isochrone_ident::{Key, Kind as KeyKind, Namespace, WallMicros};
+use isochrone_listener::auth::{ClientIdentity, Right};
 use serde_json::value::RawValue;
 
 use super::fingerprint::RequestFingerprint;
 use super::read::{cache_status, not_found_response, put_cache_control, with_problem};
 use super::write::{preconditions_in, written_headers};
 use super::{Api, RoutedRequest, cache_namespace, datum, effective_level, update};
-use crate::auth::{ClientIdentity, Right};
 use crate::body::ResponseBody;
 use crate::headers::{self, CACHE_STATUS};
 use crate::problem::{ApiProblem, Kind};
@@ -175,7 +176,7 @@ fn render(
     if headers::state_matcher(request_headers, &IF_MATCH).is_some_and(|matcher| !matcher.matches(Some(&served.etag))) {
         return Ok(with_problem(method, headers, Kind::PreconditionFailed.because("the key's ETag does not match")));
     }
-    headers.insert(AGE, headers::value(|out| headers::put_decimal(out, served.receipt.age_ms.unwrap_or(0) / 1000)));
+    headers.insert(AGE, headers::value(|out| put_decimal(out, served.receipt.age_ms.unwrap_or(0) / 1000)));
     put_cache_control(&mut headers, served.receipt.consistency, ttl_seconds);
     if headers::state_matcher(request_headers, &IF_NONE_MATCH).is_some_and(|matcher| matcher.matches(Some(&served.etag))) {
         return Ok(super::empty(StatusCode::NOT_MODIFIED, headers));

@@ -10,9 +10,10 @@ use bytes::Bytes;
 use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, USER_AGENT};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use isochrone_command::{Refusal, WatchCommand};
+use isochrone_listener::auth::Right;
 
 use super::{Api, RoutedRequest, cache_namespace};
-use crate::auth::{Right, StreamGuard};
+use crate::auth::StreamGuard;
 use crate::body::ResponseBody;
 use crate::headers;
 use crate::problem::ApiProblem;

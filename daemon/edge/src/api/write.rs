@@ -10,10 +10,10 @@ use isochrone_command::{
     revision_version,
 };
 use isochrone_ident::{Key, Namespace};
+use isochrone_listener::auth::Right;
 
 use super::fingerprint::RequestFingerprint;
 use super::{Api, RoutedRequest, cache_namespace, coding, effective_level, empty, wrong_mode};
-use crate::auth::Right;
 use crate::body::ResponseBody;
 use crate::headers::{self, IDEMPOTENT_REPLAYED};
 use crate::problem::ApiProblem;

@@ -9,13 +9,13 @@ use bytes::Bytes;
 use http::header::{CONNECTION, CONTENT_LENGTH};
 use http::{Request, Response, Version};
 use hyper::body::{Body, Frame, SizeHint};
+use isochrone_http::http1::{
+    BodyWriter, Framing, HeadWriter, InvalidBody, InvalidRequest, RequestHead, UploadBody, UploadPump, Wire, put_date, response_framing,
+};
+use isochrone_http::transport::Transport;
 
 use crate::body::ResponseBody;
 use crate::connection::{ConnectionShared, RequestHandler, host_or_target_error};
-use crate::http1::{
-    BodyWriter, Framing, HeadWriter, InvalidBody, InvalidRequest, RequestHead, UploadBody, UploadPump, Wire, put_date, response_framing,
-};
-use crate::transport::Transport;
 
 /// What the connection remembers of a request.
 pub(super) struct ApiExchange {

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use http::Request;
+use isochrone_http::http1::{RawTarget, Recipient, header_slots, parse_request_as};
+use isochrone_http::limits::EdgeLimits;
 
 use super::simple::simple_command;
-use crate::http1::{RawTarget, Recipient, header_slots, parse_request_as};
-use crate::limits::EdgeLimits;
 
 /// The request at the start of `bytes` and its length, if the fast path accepts it and its target is a URI.
 #[must_use]

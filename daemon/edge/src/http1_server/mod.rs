@@ -20,16 +20,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use http::Request;
+use isochrone_http::activity::Watched;
+use isochrone_http::guard::{End, Guard, last_word};
+use isochrone_http::http1::{GuardedLoop, InvalidRequest, Recipient, Wire, header_slots, parse_request_as};
+use isochrone_http::transport::Transport;
+use isochrone_listener::meter::refused;
 
-use crate::activity::Watched;
 use crate::api::{Api, BackendCall, MemoryHit, without_body};
 use crate::connection::{ConnectionShared, RequestHandler, closing_response};
-use crate::fragment;
-use crate::guard::{End, Guard, last_word};
-use crate::http1::{GuardedLoop, InvalidRequest, Recipient, Wire, header_slots, parse_request_as};
-use crate::meter::refused;
 use crate::problem::{ApiProblem, Kind};
-use crate::transport::Transport;
 use exchange::{ApiExchange, Http1Body};
 use simple::simple_command;
 
@@ -66,7 +65,7 @@ pub(crate) async fn serve<T: Transport, H: RequestHandler>(mut io: Watched<T>, s
 
 fn problem_of(invalid: InvalidRequest) -> ApiProblem {
     let reason = match invalid {
-        InvalidRequest::Fragment => return fragment::refusal(),
+        InvalidRequest::Fragment => return crate::problem::fragment_in_target(),
         InvalidRequest::UnknownCoding => return Kind::TransferCoding.because("`chunked` is the only supported transfer coding"),
         InvalidRequest::HeadTooLarge | InvalidRequest::TargetTooLong => {
             refused("header_bytes");

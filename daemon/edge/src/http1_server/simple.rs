@@ -2,10 +2,10 @@
 
 use http::Version;
 use httparse::Header;
+use isochrone_http::http1::RequestHead;
+use isochrone_http::limits::EdgeLimits;
 
 use crate::host::{host_name, is_host, is_private_name};
-use crate::http1::RequestHead;
-use crate::limits::EdgeLimits;
 
 /// The longest body of a simple request.
 const BODY_BYTES_MAX: usize = 64 << 10;
@@ -116,8 +116,9 @@ pub(super) fn simple_command<'a>(head: &RequestHead<'a>, body: &[u8], limits: &E
 
 #[cfg(test)]
 mod tests {
+    use isochrone_http::http1::{Recipient, header_slots, parse_request_as};
+
     use super::*;
-    use crate::http1::{Recipient, header_slots, parse_request_as};
 
     fn with_command<T>(text: &str, limits: &EdgeLimits, check: impl FnOnce(Option<SimpleCommand<'_>>) -> T) -> T {
         let mut slots = header_slots();

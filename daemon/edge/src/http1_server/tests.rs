@@ -8,16 +8,16 @@ use std::thread;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use isochrone_http::protocol::Protocol;
+use isochrone_http::transport::Transport;
 use isochrone_ident::{Namespace, WallMicros};
+use isochrone_listener::accept::Phase;
+use isochrone_listener::meter::ConnectionMeter;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::accept::Phase;
 use crate::connection::{AltSvc, ConnectionShared, serve};
-use crate::meter::ConnectionMeter;
-use crate::protocol::Protocol;
-use crate::transport::Transport;
 use crate::{
     Api, Auth, Backend, EdgeLimits, FastRead, Level, ListCommand, ListPage, NamespaceView, ReadCommand, Refusal, Served, WriteCommand,
     Written,

@@ -1,5 +1,7 @@
 //! The cluster's history, for the process that reports it.
 
+use futures_util::future::BoxFuture;
+
 use crate::backup::{self, ClusterHistory};
 use crate::components::Node;
 
@@ -11,9 +13,11 @@ impl Node {
     }
 
     /// Merges the history with that of one reachable member, chosen by `round`. Call it periodically with a growing number.
-    pub async fn gossip_cluster_history(&self, round: usize) {
-        if let Err(error) = backup::gossip_history(&self.components.backup, round).await {
-            tracing::debug!(%error, "failed to exchange the cluster's history");
-        }
+    pub fn gossip_cluster_history(&self, round: usize) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Err(error) = backup::gossip_history(&self.components.backup, round).await {
+                tracing::debug!(%error, "failed to exchange the cluster's history");
+            }
+        })
     }
 }

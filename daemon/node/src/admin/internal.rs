@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use isochrone_command::{Level, ListCommand, ListPage, Object, Preconditions, Refusal, WriteCommand, WriteOp, Written};
 use isochrone_config::ClusterSpec;
 use isochrone_gossip::{Call, CallError, Refused};
@@ -48,44 +49,53 @@ impl Node {
     ///
     /// # Errors
     /// As a strong read.
-    pub async fn read_internal(&self, namespace: InternalNamespace, key: &str) -> Result<Option<Object>, Refusal> {
-        self.components.strong_path.read_uncached(KeyName { namespace: namespace.name(), key: key_of(key)? }).await
+    pub fn read_internal<'a>(&'a self, namespace: InternalNamespace, key: &'a str) -> BoxFuture<'a, Result<Option<Object>, Refusal>> {
+        Box::pin(async move { self.components.strong_path.read_uncached(KeyName { namespace: namespace.name(), key: key_of(key)? }).await })
     }
 
     /// Writes an internal key, with an optional time to live.
     ///
     /// # Errors
     /// As a strong write.
-    pub async fn write_internal(
-        &self,
+    pub fn write_internal<'a>(
+        &'a self,
         namespace: InternalNamespace,
-        key: &str,
+        key: &'a str,
         (value, ttl): (Bytes, Option<Duration>),
         preconditions: Preconditions,
-    ) -> Result<Written, Refusal> {
-        let command = WriteCommand {
-            ns: namespace.name(),
-            key: key_of(key)?,
-            op: WriteOp::Put { value, content_type: None, ttl },
-            preconditions,
-            idempotency_key: None,
-            fingerprint: 0,
-            level: Level::Strong,
-            session: None,
-            deadline: Instant::now() + TIMEOUT,
-        };
-        self.components.strong_path.write_strong(command).await
+    ) -> BoxFuture<'a, Result<Written, Refusal>> {
+        Box::pin(async move {
+            let command = WriteCommand {
+                ns: namespace.name(),
+                key: key_of(key)?,
+                op: WriteOp::Put { value, content_type: None, ttl },
+                preconditions,
+                idempotency_key: None,
+                fingerprint: 0,
+                level: Level::Strong,
+                session: None,
+                deadline: Instant::now() + TIMEOUT,
+            };
+            self.components.strong_path.write_strong(command).await
+        })
     }
 
     /// Lists the internal keys that sort after `after`.
     ///
     /// # Errors
     /// As a strong listing.
-    pub async fn list_internal(&self, namespace: InternalNamespace, after: &str, limit: usize) -> Result<ListPage, Refusal> {
-        let (ns, after, deadline) = (namespace.name(), Some(key_of(after)?), Instant::now() + TIMEOUT);
-        let command =
-            ListCommand { ns, kind: Kind::Value, prefix: Bytes::new(), after, limit, level: Level::Strong, session: None, deadline };
-        self.components.strong_path.list_strong(command).await
+    pub fn list_internal<'a>(
+        &'a self,
+        namespace: InternalNamespace,
+        after: &'a str,
+        limit: usize,
+    ) -> BoxFuture<'a, Result<ListPage, Refusal>> {
+        Box::pin(async move {
+            let (ns, after, deadline) = (namespace.name(), Some(key_of(after)?), Instant::now() + TIMEOUT);
+            let command =
+                ListCommand { ns, kind: Kind::Value, prefix: Bytes::new(), after, limit, level: Level::Strong, session: None, deadline };
+            self.components.strong_path.list_strong(command).await
+        })
     }
 
     /// Installs the handler for [`Node::call_certificate_service`]. Later calls have no effect.
@@ -97,16 +107,19 @@ impl Node {
     ///
     /// # Errors
     /// [`SurveyError`].
-    pub async fn call_certificate_service(&self, member: NodeId, request: Bytes, within: Duration) -> Result<Bytes, SurveyError> {
-        if !self.reaches(member) {
-            return Err(SurveyError::NoLink);
-        }
-        let mesh = self.components.local.mesh.clone();
-        // A connection that the call opens must live on the mesh's runtime.
-        let call = self.components.local.runtime.spawn(async move { mesh.call(member, Call::new(CERTIFICATES, request, within)).await });
-        call.await.map_err(|_| SurveyError::NoLink)?.map_err(|error| match error {
-            CallError::Refused(reason) if reason.starts_with(NO_SERVICE) => SurveyError::OlderRelease,
-            other => SurveyError::Call(other),
+    pub fn call_certificate_service(&self, member: NodeId, request: Bytes, within: Duration) -> BoxFuture<'_, Result<Bytes, SurveyError>> {
+        Box::pin(async move {
+            if !self.reaches(member) {
+                return Err(SurveyError::NoLink);
+            }
+            let mesh = self.components.local.mesh.clone();
+            // A connection that the call opens must live on the mesh's runtime.
+            let call =
+                self.components.local.runtime.spawn(async move { mesh.call(member, Call::new(CERTIFICATES, request, within)).await });
+            call.await.map_err(|_| SurveyError::NoLink)?.map_err(|error| match error {
+                CallError::Refused(reason) if reason.starts_with(NO_SERVICE) => SurveyError::OlderRelease,
+                other => SurveyError::Call(other),
+            })
         })
     }
 }

@@ -37,8 +37,8 @@ pub(crate) fn spawn(context: &Arc<ClusterMembership>, hooks: &Arc<Hooks>) {
 
 impl Node {
     /// Whether this daemon can sign renewed certificates. It costs one strong read.
-    pub async fn signing_state(&self) -> SigningState {
-        renewal(&self.components.membership).signing_state().await
+    pub fn signing_state(&self) -> BoxFuture<'_, SigningState> {
+        Box::pin(async move { renewal(&self.components.membership).signing_state().await })
     }
 }
 
@@ -62,8 +62,13 @@ impl Node {
     /// # Errors
     /// [`EnrollError`].
     #[doc(hidden)]
-    pub async fn certify_https(&self, secret: &str, names: &[String], public_key: &[u8]) -> Result<Option<String>, EnrollError> {
-        Box::pin(renewal(&self.components.membership).certify_https(secret, names, public_key)).await
+    pub fn certify_https<'a>(
+        &'a self,
+        secret: &'a str,
+        names: &'a [String],
+        public_key: &'a [u8],
+    ) -> BoxFuture<'a, Result<Option<String>, EnrollError>> {
+        Box::pin(async move { Box::pin(renewal(&self.components.membership).certify_https(secret, names, public_key)).await })
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use isochrone_command::admin::{HealthSummary, ServingState};
 use isochrone_council::Member;
 use isochrone_gossip::{Call, CallError, Mesh};
@@ -24,13 +25,15 @@ impl Node {
     ///
     /// # Errors
     /// [`SurveyError`].
-    pub async fn ask_survey(&self, member: NodeId, question: Bytes, within: Duration) -> Result<Bytes, SurveyError> {
-        if !self.reaches(member) {
-            return Err(SurveyError::NoLink);
-        }
-        self.components.local.mesh.call(member, Call::new(SURVEY, question, within)).await.map_err(|error| match error {
-            CallError::Refused(reason) if reason.starts_with(NO_SERVICE) => SurveyError::OlderRelease,
-            other => SurveyError::Call(other),
+    pub fn ask_survey(&self, member: NodeId, question: Bytes, within: Duration) -> BoxFuture<'_, Result<Bytes, SurveyError>> {
+        Box::pin(async move {
+            if !self.reaches(member) {
+                return Err(SurveyError::NoLink);
+            }
+            self.components.local.mesh.call(member, Call::new(SURVEY, question, within)).await.map_err(|error| match error {
+                CallError::Refused(reason) if reason.starts_with(NO_SERVICE) => SurveyError::OlderRelease,
+                other => SurveyError::Call(other),
+            })
         })
     }
 

@@ -42,6 +42,12 @@ pub fn set_build_commit(commit: &'static str) {
     BUILD_COMMIT.get_or_init(|| commit);
 }
 
+/// The commit from [`set_build_commit`], or `unknown`.
+#[must_use]
+pub fn build_commit() -> &'static str {
+    BUILD_COMMIT.get().copied().unwrap_or("unknown")
+}
+
 /// The version with the commit as semver build metadata, such as `0.4.0+1a2b3c4`.
 fn build_version() -> String {
     let version = env!("CARGO_PKG_VERSION");

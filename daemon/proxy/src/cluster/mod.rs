@@ -54,7 +54,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use isochrone_edge::WallClock;
+use isochrone_ident::WallClock;
 use isochrone_ident::{Incarnation, NodeId, StoreId, lock};
 use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
 use tokio::runtime::Handle;

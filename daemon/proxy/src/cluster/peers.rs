@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use isochrone_edge::caches::{CacheHook, CacheService};
-pub use isochrone_edge::caches::{CacheMember, CachePeers, ClusterOptions, ClusterParts, PeerChannel, PeerFault};
+use isochrone_command::caches::{CacheHook, CacheService};
+pub use isochrone_command::caches::{CacheMember, CachePeers, ClusterOptions, ClusterParts, PeerChannel, PeerFault};
 use isochrone_ident::NodeId;
 
 use crate::Proxy;

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use isochrone_edge::TlsError;
 use isochrone_ident::lock;
+use isochrone_listener::tls::TlsError;
 use isochrone_tls::{ACME_ALPN, Certificate, CertificateSource, CertificateStore, ClientCa, UnknownName, Written, written_at};
 use metrics::gauge;
 use rustls::ServerConfig;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, Request, Response, StatusCode, Version};
 use http_body_util::BodyExt;
-use isochrone_edge::http3::{Http3Body, Http3BodyError, Http3Handler, InterimSender, Peer, TlsProvider, Upload};
+use isochrone_http::http3::{Http3Body, Http3BodyError, Http3Handler, InterimSender, Peer, TlsProvider, Upload};
 use rustls::ServerConfig;
 
 use super::upload::UPLOAD_WINDOW_BYTES;

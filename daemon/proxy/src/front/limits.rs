@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use isochrone_edge::FileOptions;
-use isochrone_edge::serving::ConnectionLimits;
+use isochrone_http::limits::ConnectionLimits;
+use isochrone_http::sendfile::FileOptions;
 
 use crate::http1::RequestLimits;
 

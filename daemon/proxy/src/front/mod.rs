@@ -6,7 +6,7 @@
 //!                                  └─ HTTP/2 ──────> RequestHandler::answer, one call per stream
 //! ```
 //!
-//! Connections are accepted, spread over threads and drained by the same code as the API's ([`isochrone_edge::serving`]). This module only
+//! Connections are accepted, spread over threads and drained by the same code as the API's ([`isochrone_listener::accept`]). This module only
 //! checks that a request is unambiguous, within the limits, and for a host that the connection's certificate covers. A body has no limit on
 //! its length or duration, only on its pauses. Responses are streamed, and an upgraded connection is handed over through
 //! [`UpgradeEnd`](crate::UpgradeEnd).
@@ -41,8 +41,12 @@ use handler::DynHandler;
 use http::HeaderValue;
 use http1::BodyFiles;
 use ipnet::IpNet;
-use isochrone_edge::serving::{Listener, Sockets};
-use isochrone_edge::{ConnectionMeter, Drained, ListenError, WallClock};
+use isochrone_ident::WallClock;
+use isochrone_listener::accept::Drained;
+use isochrone_listener::accept::Listener;
+use isochrone_listener::meter::ConnectionMeter;
+use isochrone_listener::sockets::ListenError;
+use isochrone_listener::sockets::Sockets;
 
 #[allow(deprecated)]
 pub use crate::deprecated::GlanceBody;

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
-use isochrone_edge::refused;
-use isochrone_edge::serving::{begin, put_field};
+use isochrone_http::http1::{begin, put_field};
 use isochrone_ident::WallMicros;
+use isochrone_listener::meter::refused;
 
 use crate::account::log_refused;
 use crate::body::{ResponseBody, whole};

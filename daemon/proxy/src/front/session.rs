@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use arc_swap::Guard;
 use http::header::HOST;
 use http::{Extensions, HeaderValue, Request, Uri, Version};
-use isochrone_edge::serving::Activity;
+use isochrone_http::activity::Activity;
 use isochrone_tls::Certificate;
 
 use super::FrontServer;
@@ -88,7 +88,7 @@ pub(super) fn check<B>(request: &mut Request<B>, certificate: Option<&Certificat
     if headers.len() > limits.fields || bytes > limits.head_bytes {
         return Err(InvalidRequest::HeadTooLarge.into());
     }
-    if isochrone_edge::serving::has_fragment(headers) {
+    if isochrone_http::fragment::has_fragment(headers) {
         return Err(InvalidRequest::Fragment.into());
     }
     let mut hosts = headers.get_all(HOST).iter();

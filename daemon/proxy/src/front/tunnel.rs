@@ -5,7 +5,10 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use isochrone_edge::serving::{Guard, Phase, Transport, Watched};
+use isochrone_http::activity::Watched;
+use isochrone_http::guard::Guard;
+use isochrone_http::transport::Transport;
+use isochrone_listener::accept::Phase;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use http::request::Parts;
 use http::{Request, response};
-use isochrone_edge::WallClock;
 use isochrone_freshness::ResponseView;
+use isochrone_ident::WallClock;
 use isochrone_ident::WallMicros;
 
 use super::ClusterCell;

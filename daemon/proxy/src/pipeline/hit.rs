@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode};
-use isochrone_edge::serving::{put_decimal, put_field};
+use isochrone_http::http1::{put_decimal, put_field};
 use isochrone_ident::WallMicros;
 
 use super::outcome::CacheResult;

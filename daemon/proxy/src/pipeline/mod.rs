@@ -67,7 +67,7 @@ use arc_swap::ArcSwap;
 use http::uri::Scheme;
 use http::{HeaderMap, Uri, Version};
 use isochrone_config::SiteList;
-use isochrone_edge::WallClock;
+use isochrone_ident::WallClock;
 use isochrone_tls::ClusterTls;
 use tokio::runtime::Handle;
 

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http::{HeaderMap, Uri};
 use http_body_util::BodyExt;
 use isochrone_ident::{NodeId, lock};
@@ -115,21 +116,25 @@ impl Proxy {
     }
 
     /// [`Proxy::why`] from every daemon, this one first. Each result has `region` and `node`, and may be an `error`.
-    pub async fn why_everywhere(&self, url: &Uri, headers: &HeaderMap) -> Vec<Value> {
-        let call = CacheCall::Why { url: url.to_string(), headers: WireHeaders::of(headers) };
-        let deadline = self.0.cluster.get().map(|cluster| cluster.options.lease / 2).unwrap_or_default();
-        self.everywhere(&call, deadline, async { self.why_here(url, headers) }).await
+    pub fn why_everywhere<'a>(&'a self, url: &'a Uri, headers: &'a HeaderMap) -> BoxFuture<'a, Vec<Value>> {
+        Box::pin(async move {
+            let call = CacheCall::Why { url: url.to_string(), headers: WireHeaders::of(headers) };
+            let deadline = self.0.cluster.get().map(|cluster| cluster.options.lease / 2).unwrap_or_default();
+            self.everywhere(&call, deadline, async { self.why_here(url, headers) }).await
+        })
     }
 
     /// Makes every daemon fetch a URL through its home, so that the origin gets one request. Returns `status` and `cached` for each daemon, or
     /// an `error`.
-    pub async fn warm_everywhere(&self, url: &Uri) -> Vec<Value> {
-        let deadline = self.0.route_own(url).map(|request| request.backend().pool.transfer.first_byte_timeout).unwrap_or_default();
-        let here = async {
-            let timed_out = |_| json!({ "error": "timed out after the origin's first_byte_timeout" });
-            tokio::time::timeout(deadline, Box::pin(self.0.warm(url))).await.unwrap_or_else(timed_out)
-        };
-        self.everywhere(&CacheCall::Warm { url: url.to_string() }, deadline, here).await
+    pub fn warm_everywhere<'a>(&'a self, url: &'a Uri) -> BoxFuture<'a, Vec<Value>> {
+        Box::pin(async move {
+            let deadline = self.0.route_own(url).map(|request| request.backend().pool.transfer.first_byte_timeout).unwrap_or_default();
+            let here = async {
+                let timed_out = |_| json!({ "error": "timed out after the origin's first_byte_timeout" });
+                tokio::time::timeout(deadline, Box::pin(self.0.warm(url))).await.unwrap_or_else(timed_out)
+            };
+            self.everywhere(&CacheCall::Warm { url: url.to_string() }, deadline, here).await
+        })
     }
 
     async fn everywhere(&self, call: &CacheCall, deadline: Duration, here: impl Future<Output = Value>) -> Vec<Value> {

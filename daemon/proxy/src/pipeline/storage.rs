@@ -4,8 +4,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use http::uri::Scheme;
-use isochrone_edge::WallClock;
 use isochrone_freshness::NotStored;
+use isochrone_ident::WallClock;
 use isochrone_ident::WallMicros;
 
 use super::ClusterCell;

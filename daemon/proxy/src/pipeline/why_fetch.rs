@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
 use http_body_util::BodyExt;
@@ -49,50 +50,52 @@ struct Obstacle {
 impl Proxy {
     /// Sends the request that a miss for this URL and these headers would send, and explains the response. It goes straight to the origin,
     /// is not retried, and leaves the cache as it is. The result has `error` if there is no response.
-    pub async fn why_fetch(&self, target: &Uri, headers: &HeaderMap) -> Value {
-        let prepared = why::get(target, headers).map(|head| self.table().prepare(head, &local_client(target)));
-        let request = match prepared {
-            Some(Prepared::Errand(request)) if request.fixed_response().is_none() => request,
-            _ => return json!({ "error": "the proxy responds to this request itself, so nothing was sent to the origin" }),
-        };
-        let context = FetchContext::for_client(request, Arc::new(NoInterim));
-        let (request, mut head) = (&context.request, context.upstream_get(HeaderMap::new()));
-        let redactor = Redactor::new(&request.origin, request.rule);
-        let request_headers = redactor.request_headers(&head.headers);
-        head.extensions.insert(SendOnce);
-        let sent = self.0.fetcher.send(request, Request::from_parts(head, body::empty()), context.sending_without_interim());
-        let mut response = match Box::pin(sent).await {
-            Ok(response) => response,
-            Err(failure) => {
-                return json!({ "error": redactor.text(&failure.error.to_string()), "tries": shown_tries(&failure.tries, &redactor) });
+    pub fn why_fetch<'a>(&'a self, target: &'a Uri, headers: &'a HeaderMap) -> BoxFuture<'a, Value> {
+        Box::pin(async move {
+            let prepared = why::get(target, headers).map(|head| self.table().prepare(head, &local_client(target)));
+            let request = match prepared {
+                Some(Prepared::Errand(request)) if request.fixed_response().is_none() => request,
+                _ => return json!({ "error": "the proxy responds to this request itself, so nothing was sent to the origin" }),
+            };
+            let context = FetchContext::for_client(request, Arc::new(NoInterim));
+            let (request, mut head) = (&context.request, context.upstream_get(HeaderMap::new()));
+            let redactor = Redactor::new(&request.origin, request.rule);
+            let request_headers = redactor.request_headers(&head.headers);
+            head.extensions.insert(SendOnce);
+            let sent = self.0.fetcher.send(request, Request::from_parts(head, body::empty()), context.sending_without_interim());
+            let mut response = match Box::pin(sent).await {
+                Ok(response) => response,
+                Err(failure) => {
+                    return json!({ "error": redactor.text(&failure.error.to_string()), "tries": shown_tries(&failure.tries, &redactor) });
+                }
+            };
+            let length = response.body.size_hint().exact();
+            let sample = BodySample::read(&mut response).await;
+            let mut report = json!({
+                "status": response.head.status.as_u16(),
+                "bytes": length.or((sample.end == "whole").then_some(sample.bytes.len() as u64)),
+                "tries": shown_tries(&response.tries, &redactor),
+                "request_headers": request_headers,
+                "response_headers": redactor.response_headers(&response.head.headers),
+                "tags": redactor.response_headers(&tag_headers(&response.head.headers)),
+            });
+            let mut changes = Vec::new();
+            match decide(&context, headers, &response, length, &sample) {
+                Ok(stored) => {
+                    let stored = new_entry(&context, stored, &response, self.0.storage.checkpoint()).stored;
+                    describe_entry(&context, &response, &stored, &mut report);
+                    changes.extend(entry_advice(&context, &response, &stored));
+                }
+                Err(Obstacle { reason, why, change }) => {
+                    (report["storable"], report["reason"], report["why"]) = (false.into(), reason.into(), why.into());
+                    changes.push(change);
+                }
             }
-        };
-        let length = response.body.size_hint().exact();
-        let sample = BodySample::read(&mut response).await;
-        let mut report = json!({
-            "status": response.head.status.as_u16(),
-            "bytes": length.or((sample.end == "whole").then_some(sample.bytes.len() as u64)),
-            "tries": shown_tries(&response.tries, &redactor),
-            "request_headers": request_headers,
-            "response_headers": redactor.response_headers(&response.head.headers),
-            "tags": redactor.response_headers(&tag_headers(&response.head.headers)),
-        });
-        let mut changes = Vec::new();
-        match decide(&context, headers, &response, length, &sample) {
-            Ok(stored) => {
-                let stored = new_entry(&context, stored, &response, self.0.storage.checkpoint()).stored;
-                describe_entry(&context, &response, &stored, &mut report);
-                changes.extend(entry_advice(&context, &response, &stored));
-            }
-            Err(Obstacle { reason, why, change }) => {
-                (report["storable"], report["reason"], report["why"]) = (false.into(), reason.into(), why.into());
-                changes.push(change);
-            }
-        }
-        let (esi, change) = describe_esi(&context, &response.head.headers, &sample);
-        changes.extend(change);
-        (report["esi"], report["changes"]) = (esi.into(), changes.into());
-        report
+            let (esi, change) = describe_esi(&context, &response.head.headers, &sample);
+            changes.extend(change);
+            (report["esi"], report["changes"]) = (esi.into(), changes.into());
+            report
+        })
     }
 }
 

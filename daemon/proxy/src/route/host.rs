@@ -56,14 +56,25 @@ impl RequestHost {
     }
 }
 
+/// Whether a byte may appear between the dots of a name.
+const IS_IN_LABEL: [bool; 256] = {
+    let mut table = [false; 256];
+    let mut byte = 0;
+    while byte < table.len() {
+        table[byte] = (byte as u8).is_ascii_alphanumeric() || matches!(byte as u8, b'-' | b'_');
+        byte += 1;
+    }
+    table
+};
+
 fn is_name(name: &str) -> bool {
     if let Some(address) = name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
         return address.parse::<std::net::Ipv6Addr>().is_ok();
     }
     let mut before = b'.';
-    let is_allowed = |byte: u8| match (std::mem::replace(&mut before, byte), byte) {
-        (b'.', b'.') => false,
-        _ => byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_'),
+    let is_allowed = |byte: u8| {
+        let follows_dot = std::mem::replace(&mut before, byte) == b'.';
+        IS_IN_LABEL[usize::from(byte)] || (byte == b'.' && !follows_dot)
     };
     !name.is_empty() && name.len() <= NAME_MAX && name.bytes().all(is_allowed)
 }

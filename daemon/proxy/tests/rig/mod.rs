@@ -16,7 +16,7 @@ pub(crate) mod sockets;
 use std::sync::Arc;
 
 use isochrone_config::{OriginSpec, UpstreamSpec};
-use isochrone_edge::WallClock;
+use isochrone_ident::WallClock;
 use isochrone_proxy::cache::CacheOptions;
 use isochrone_proxy::route::TableSettings;
 use isochrone_proxy::upstream::Net;

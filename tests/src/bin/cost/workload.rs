@@ -73,6 +73,6 @@ async fn write_at(node: &Node, daemon: usize, namespace: &str) {
 }
 
 fn packets_and_syncs(s: &Scenario) -> (u64, u64) {
-    let syncs = lock(&s.shared.disks).iter().map(|disks| disks.store.syncs() + disks.strong.syncs()).sum();
-    (lock(&s.shared.net).packets(), syncs)
+    let syncs = lock(&s.world.disks).iter().map(|disks| disks.store.syncs() + disks.strong.syncs()).sum();
+    (lock(&s.world.net).packets(), syncs)
 }

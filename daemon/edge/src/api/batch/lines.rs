@@ -1,10 +1,10 @@
 //! Splits the body of a batch into lines.
 
 use bytes::{Buf, Bytes, BytesMut};
+use isochrone_http::limits::EdgeLimits;
 use isochrone_text::Transcoder;
 
 use crate::budget::HeldBytes;
-use crate::limits::EdgeLimits;
 use crate::problem::ApiProblem;
 use crate::upload::{self, RequestBody, UploadPace};
 

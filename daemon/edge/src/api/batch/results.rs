@@ -11,13 +11,13 @@ use bytes::Bytes;
 use futures_util::Stream;
 use futures_util::task::AtomicWaker;
 use isochrone_ident::lock;
+use isochrone_listener::meter::refused;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
 
 use super::large_value::LargeValue;
 use crate::budget::HeldBytes;
-use crate::meter::refused;
 use crate::problem::{ApiProblem, Kind};
 
 /// Results are coalesced into chunks of about this size.

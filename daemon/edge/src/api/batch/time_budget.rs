@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use isochrone_ident::lock;
+use isochrone_listener::meter::refused;
 use tokio::time::Instant;
 
-use crate::meter::refused;
 use crate::problem::{ApiProblem, Kind};
 
 /// The time that one batch has spent on lines that failed with 503 or 504. Clones share their state.

@@ -7,12 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method};
 use isochrone_command::{HttpCall, KeyRequirement, LockName, Mode, NamespaceView, Refusal, SagaAct, SagaStep};
+use isochrone_listener::auth::{ClientIdentity, Right};
 use serde::{Deserialize, Deserializer};
 
 use super::super::transaction::{decode, key_of, parse_requirement, value_of};
 use super::super::write::content_type_of;
 use super::super::{Api, forbidden, wrong_mode};
-use crate::auth::{ClientIdentity, LOCKS, Right};
+use crate::auth::LOCKS;
 use crate::headers;
 use crate::problem::{ApiProblem, Kind};
 use crate::upload;

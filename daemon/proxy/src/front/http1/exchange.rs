@@ -11,7 +11,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, Version};
 use http_body_util::BodyExt;
-use isochrone_edge::serving::{Transport, Wire, put_date};
+use isochrone_http::http1::{Wire, put_date};
+use isochrone_http::transport::Transport;
 use tokio::sync::oneshot;
 
 use super::interim::InterimQueue;

@@ -5,7 +5,9 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use http::Version;
-use isochrone_edge::serving::{Content, FILE_BYTES_MIN, Files, Outbox, Transport, put_field};
+use isochrone_http::http1::{Content, Outbox, put_field};
+use isochrone_http::sendfile::{FILE_BYTES_MIN, Files};
+use isochrone_http::transport::Transport;
 
 use crate::front::session::ClientConnection;
 use crate::front::{FastPathBody, SimpleRequest};

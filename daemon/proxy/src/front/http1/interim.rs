@@ -7,7 +7,7 @@ use std::task::Context;
 use futures_util::future::BoxFuture;
 use futures_util::task::AtomicWaker;
 use http::{Extensions, HeaderMap, StatusCode, Version};
-use isochrone_edge::serving::Outbox;
+use isochrone_http::http1::Outbox;
 use isochrone_ident::lock;
 
 use crate::client_info::Interim;

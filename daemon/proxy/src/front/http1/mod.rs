@@ -13,7 +13,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use isochrone_edge::serving::{End, Guard, Left, Transport, Watched, Wire, last_word};
+use isochrone_http::activity::Watched;
+use isochrone_http::guard::{End, Guard, last_word};
+use isochrone_http::http1::{Left, Wire};
+use isochrone_http::transport::Transport;
 use tokio::sync::oneshot;
 
 use self::exchange::Exchange;

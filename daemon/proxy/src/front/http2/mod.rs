@@ -17,7 +17,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use h2::server::{Builder, Connection};
-use isochrone_edge::serving::{ConnectionDriver, End, Guard, MarkFragments, Transport, Watched};
+use isochrone_http::activity::Watched;
+use isochrone_http::fragment::MarkFragments;
+use isochrone_http::guard::{ConnectionDriver, End, Guard};
+use isochrone_http::transport::Transport;
 use tokio::time::timeout;
 
 use super::session::ClientConnection;

@@ -17,9 +17,9 @@ use http::header::{ALT_SVC, CONNECTION, CONTENT_LENGTH, DATE, SEC_WEBSOCKET_ACCE
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version, response};
 use http_body_util::BodyExt;
 use hyper::body::Body;
-use isochrone_edge::refused;
-use isochrone_edge::serving::Working;
+use isochrone_http::activity::Working;
 use isochrone_ident::WallMicros;
+use isochrone_listener::meter::refused;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_128;

@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
 use h2::{Reason, RecvStream, SendStream};
-use isochrone_edge::serving::Working;
+use isochrone_http::activity::Working;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The most that one write copies.

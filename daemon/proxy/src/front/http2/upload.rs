@@ -93,7 +93,7 @@ impl Body for DiscardRest {
 impl Drop for DiscardRest {
     fn drop(&mut self) {
         if let Some(body) = self.0.take().filter(|body| !body.is_end_stream()) {
-            isochrone_edge::serving::discard(ReceivedBody { waiting: None, ..body });
+            isochrone_http::unread_body::discard(ReceivedBody { waiting: None, ..body });
         }
     }
 }

@@ -7,7 +7,7 @@ use h2::client::{ResponseFuture, SendRequest};
 use h2::ext::Protocol;
 use h2::{Reason, RecvStream};
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
-use isochrone_edge::serving::Activity;
+use isochrone_http::activity::Activity;
 use std::future::poll_fn;
 use std::time::Duration;
 use tokio::net::TcpStream;

@@ -1,0 +1,107 @@
+//! `isochrone serve`: loads the settings and runs the daemon until it is stopped.
+
+use std::fs::Permissions;
+use std::io::Read;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::Duration;
+
+use isochrone_config::NodeSettings;
+use isochrone_node::StartsOver;
+use isochrone_server::process::RunOptions;
+use isochrone_server::process::memory_limit::memory_limit_bytes;
+use rustix::fs::Mode;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
+
+use super::args::ServeArgs;
+use super::config::{ensure_exists, environment, invalid};
+use super::failure::{CommandFailure, ExitReason};
+use super::output::tell;
+use super::supervisor;
+
+/// How long the daemon may drain after its stdin closes, before it exits regardless.
+const DRAIN_MAX: Duration = Duration::from_secs(60);
+
+/// Runs the daemon.
+///
+/// # Errors
+/// If the settings are invalid, or the daemon cannot start or hits a fatal error.
+pub(crate) fn serve(args: ServeArgs) -> Result<(), CommandFailure> {
+    prepare_process();
+    let mut flags = args.settings;
+    if !args.join.is_empty() {
+        flags.push(("peer.join".to_owned(), args.join.join(",")));
+    }
+    if args.found {
+        flags.push(("peer.found".to_owned(), "true".to_owned()));
+    }
+    let config = args.config;
+    ensure_exists(&config)?;
+    let load = move || NodeSettings::load_for_machine(Some(&config), environment(), &flags, memory_limit_bytes());
+    let loaded = load().map_err(|problems| invalid(&problems))?;
+    restrict_store_permissions(&loaded.settings.node.data_dir);
+    if args.exit_with_stdin {
+        std::thread::spawn(exit_when_stdin_closes);
+    } else if args.supervise {
+        std::thread::spawn(supervisor::follow);
+    }
+    let options = RunOptions { startup: None, linger: (args.take_over || args.supervise).then_some(args.linger) };
+    isochrone_server::process::run(loaded, Box::new(load), options).map_err(|error| match error.downcast_ref::<StartsOver>() {
+        Some(starts_over) => CommandFailure::new(
+            ExitReason::StartsOver,
+            "the daemon must be restarted to start over with an empty store",
+            starts_over.to_string(),
+        ),
+        None => error.into(),
+    })
+}
+
+/// Waits for EOF on stdin, then sends SIGTERM to this process. The pipe closes however the parent dies, which makes this reliable.
+fn exit_when_stdin_closes() {
+    let mut ignored = [0; 64];
+    while std::io::stdin().read(&mut ignored).is_ok_and(|count| count > 0) {}
+    if rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM).is_ok() {
+        std::thread::sleep(DRAIN_MAX);
+    }
+    std::process::exit(1);
+}
+
+/// Sets process-wide options. Call it before anything else.
+pub(super) fn prepare_process() {
+    disable_huge_pages();
+    raise_open_files();
+    // Only the daemon's user and group may read stored data.
+    umask(Mode::RWXO | Mode::WGRP);
+}
+
+/// Raises the soft limit on open files, often 1,024, to the hard limit. Every client connection takes a descriptor.
+fn raise_open_files() {
+    let limit = getrlimit(Resource::Nofile);
+    if limit.current != limit.maximum
+        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })
+    {
+        tell(&format!("cannot raise the limit on open files from {:?}: {error}", limit.current));
+    }
+}
+
+/// Removes world access from store files, which earlier releases created world-readable.
+fn restrict_store_permissions(data_dir: &Path) {
+    let files = std::fs::read_dir(data_dir).into_iter().flatten().flatten();
+    for file in files.filter(|file| file.path().extension().is_some_and(|end| end == "redb")) {
+        let Ok(metadata) = file.metadata() else { continue };
+        let mode = metadata.permissions().mode();
+        // If this fails, another user owns the file, and its mode is their choice.
+        if mode & 0o007 != 0 && std::fs::set_permissions(file.path(), Permissions::from_mode(mode & !0o007)).is_ok() {
+            tell(&format!("{} was world-readable; its permissions are now restricted", file.path().display()));
+        }
+    }
+}
+
+/// Disables transparent huge pages, which the allocator requests. They double an idle daemon's memory without making it faster. A failure
+/// is harmless.
+fn disable_huge_pages() {
+    #[cfg(target_os = "linux")]
+    if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
+        tracing::debug!(%error, "cannot disable transparent huge pages");
+    }
+}

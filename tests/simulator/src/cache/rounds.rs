@@ -1,0 +1,216 @@
+//! One round: a fault under load, and the checks once the cluster has caught up.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use isochrone_command::admin::DepartureOrder;
+use tokio::time::sleep;
+
+use super::RoundFault::{Crash, CrashBesideRestart, CrashInPartition, LongAbsence, LongPartition, Move, PacketLoss, Partition, Restart};
+use super::patterns::{Applications, LIMITERS, TAGS};
+use super::{ApiCall, DAEMONS, Deployment, Links, REGIONS, Report, RoundFault, Wrong};
+use crate::redis::{CACHE, DATA};
+
+const CLIENTS_PER_REGION: usize = 6;
+const CATCH_UP_MAX: Duration = Duration::from_secs(90);
+const POLL: Duration = Duration::from_millis(200);
+/// Crashes and lapses cost entries that the model keeps.
+const MODEL_PERCENT_MIN: u64 = 60;
+
+/// All faults.
+pub const FAULTS: [RoundFault; 9] =
+    [Restart, Crash, CrashBesideRestart, CrashInPartition, Partition, LongPartition, LongAbsence, PacketLoss, Move];
+
+impl<D: Deployment> Applications<'_, D> {
+    /// Runs the applications during one fault at `daemon`, and judges every region afterwards.
+    pub async fn round(&self, fault: RoundFault, daemon: usize) {
+        self.is_exact.set(!matches!(fault, Crash | CrashBesideRestart | CrashInPartition));
+        self.regions.take();
+        let wrong_before = self.report.borrow().wrong.len();
+        let is_over = &Cell::new(false);
+        let client = |number: usize| async move {
+            while !is_over.get() {
+                self.step(number % REGIONS, number / REGIONS).await;
+                sleep(Duration::from_millis(self.below(60) as u64)).await;
+            }
+        };
+        let inject = async {
+            sleep(Duration::from_millis(500 + self.below(1000) as u64)).await;
+            tracing::info!(now = ?self.now(), ?fault, daemon, "begins");
+            self.inject(fault, daemon).await;
+            tracing::info!(now = ?self.now(), ?fault, daemon, "ends");
+            sleep(Duration::from_millis(self.below(1000) as u64)).await;
+            is_over.set(true);
+        };
+        tokio::join!(biased; inject, join_all((0..REGIONS * CLIENTS_PER_REGION).map(client)));
+        self.is_exact.set(true);
+        self.verify().await;
+        let mut report = self.report.borrow_mut();
+        report.rounds += 1;
+        for (_, detail) in &mut report.wrong[wrong_before..] {
+            detail.push_str(&format!(" ({fault:?} of daemon {daemon})"));
+        }
+    }
+
+    /// Ends the run.
+    pub fn finish(self) -> Report {
+        let Report { hits, model_hits, .. } = *self.report.borrow();
+        if self.scale.replicates_values && 100 * hits < MODEL_PERCENT_MIN * model_hits {
+            self.wrong(Wrong::ColdCache, format_args!("{hits} hits, where the model has {model_hits}"));
+        }
+        self.report.into_inner()
+    }
+
+    async fn inject(&self, fault: RoundFault, daemon: usize) {
+        let percent_min = if matches!(fault, LongPartition | LongAbsence) { 130 } else { 10 };
+        let lasts = self.scale.log_age * (percent_min + self.below(50) as u32) / 100;
+        match fault {
+            Restart | LongAbsence => {
+                self.stop(daemon).await;
+                sleep(lasts).await;
+                self.start(daemon).await;
+            }
+            Crash => self.crash(daemon, lasts).await,
+            CrashBesideRestart => {
+                let other = (daemon + 1) % DAEMONS;
+                self.stop(other).await;
+                sleep(lasts / 2).await;
+                self.crash(daemon, lasts / 2).await;
+                self.start(other).await;
+            }
+            CrashInPartition => {
+                let region = self.below(REGIONS);
+                self.deployment.set_links(region, Links::Cut);
+                sleep(lasts / 2).await;
+                let heal = async {
+                    sleep(lasts).await;
+                    self.deployment.set_links(region, Links::Healthy);
+                };
+                tokio::join!(biased; self.crash(daemon, lasts / 2), heal);
+            }
+            Partition | LongPartition | PacketLoss => {
+                self.deployment.set_links(daemon % REGIONS, if fault == PacketLoss { Links::Lossy } else { Links::Cut });
+                sleep(lasts).await;
+                self.deployment.set_links(daemon % REGIONS, Links::Healthy);
+            }
+            Move => self.move_away_and_back(daemon).await,
+        }
+    }
+
+    async fn move_away_and_back(&self, daemon: usize) {
+        let epoch = self.deployment.placement(daemon).await.epoch_eventual;
+        self.deployment.order_departure(daemon, DepartureOrder::Begin).await;
+        while self.deployment.placement(daemon).await.slots_moving == 0 {
+            sleep(Duration::from_millis(10)).await;
+        }
+        self.deployment.order_departure(daemon, DepartureOrder::Cancel).await;
+        let deadline = self.now() + CATCH_UP_MAX;
+        while self.now() < deadline {
+            let placement = self.deployment.placement(daemon).await;
+            if placement.epoch_eventual >= epoch + 2 && placement.slots_moving == 0 {
+                return;
+            }
+            sleep(POLL).await;
+        }
+        self.wrong(Wrong::NoProgress, "the data has not moved back");
+    }
+
+    async fn stop(&self, daemon: usize) {
+        self.is_up[daemon].set(false);
+        while self.in_flight[daemon].get() > 0 {
+            sleep(Duration::from_millis(1)).await;
+        }
+        self.deployment.stop(daemon).await;
+    }
+
+    async fn start(&self, daemon: usize) {
+        self.deployment.start(daemon).await;
+        self.is_up[daemon].set(true);
+    }
+
+    async fn crash(&self, daemon: usize, lasts: Duration) {
+        self.is_up[daemon].set(false);
+        let from = self.now().saturating_sub(self.scale.loss_window);
+        self.deployment.kill(daemon).await;
+        // Its last responses may still be in flight.
+        let until = self.now() + self.scale.loss_window;
+        sleep(lasts).await;
+        self.start(daemon).await;
+        self.history.borrow_mut().allow_loss(&(from..until));
+    }
+
+    /// Waits until the age of their reads says that every daemon has all writes so far.
+    async fn catch_up(&self) -> Option<()> {
+        let began = self.now();
+        let is_current = |probe: usize| async move {
+            let waited = self.now() - began;
+            let reply = self.deployment.call(probe % DAEMONS, format!("probe{}", probe / DAEMONS), ApiCall::Get).await.ok()?;
+            Some(reply.age? + POLL / 4 < waited)
+        };
+        while self.now() < began + CATCH_UP_MAX {
+            sleep(POLL).await;
+            // With this many keys, each daemon is a replica of one.
+            if join_all((0..16 * DAEMONS).map(is_current)).await.into_iter().all(|is_current| is_current == Some(true)) {
+                return Some(());
+            }
+        }
+        self.wrong(Wrong::NoProgress, "the cluster has not caught up");
+        None
+    }
+
+    async fn verify(&self) -> Option<()> {
+        self.catch_up().await?;
+        for tag in 0..TAGS {
+            self.invalidate(self.below(REGIONS), tag).await?;
+        }
+        self.catch_up().await?;
+        self.caught_up_at.set(self.now());
+        self.history.borrow_mut().settle();
+        let entries = self.tagged.take();
+        let mut served = BTreeMap::new();
+        for region in 0..REGIONS {
+            self.verify_values(region, &mut served).await?;
+            for limiter in 0..2 * LIMITERS {
+                self.check_limiter(region, [CACHE, DATA][limiter % 2], limiter / 2).await?;
+            }
+            let replies = self.pipeline(region, DATA, entries.iter().map(|entry| format!("EXISTS {entry}")).collect()).await?;
+            for (entry, _) in entries.iter().zip(replies).filter(|(_, reply)| reply.number() != Some(0)) {
+                self.wrong(Wrong::EscapedEntry, format_args!("region {region} still has {entry}"));
+            }
+        }
+        join_all((0..DAEMONS).map(|daemon| self.verify_api(daemon))).await.into_iter().collect()
+    }
+
+    /// `served` has the pages that other regions have served.
+    async fn verify_values(&self, region: usize, served: &mut BTreeMap<String, u64>) -> Option<()> {
+        let mut keys = self.history.borrow().keys();
+        keys.retain(|key| !key.starts_with("map"));
+        let hashes = Vec::from_iter(keys.iter().filter(|key| key.starts_with("hash")));
+        let replies = self.pipeline(region, CACHE, hashes.iter().map(|key| format!("HKEYS {key}")).collect()).await?;
+        for (key, fields) in hashes.iter().zip(replies) {
+            self.check_fields(region, key, &fields);
+        }
+        let read = |key: &String| if key.starts_with("hash") { format!("HGET {key} extra") } else { format!("GETRANGE {key} 0 11") };
+        let replies = self.pipeline(region, CACHE, keys.iter().map(read).collect()).await?;
+        let history = self.history.borrow();
+        let model = BTreeSet::from_iter(history.model(2 * self.scale.budgets[region]));
+        for (key, reply) in keys.iter().zip(replies) {
+            let latest = history.latest(key);
+            if key.starts_with("page") && latest.iter().all(|write| write.serial.is_some()) {
+                let mut report = self.report.borrow_mut();
+                report.reads += 1;
+                report.hits += u64::from(reply.number().is_some());
+                report.model_hits += u64::from(model.contains(key.as_str()));
+            }
+            let Some(serial) = reply.number() else { continue };
+            if !latest.iter().any(|write| write.serial == Some(serial)) {
+                self.wrong(Wrong::OldValue, format_args!("region {region} serves {serial} for {key}, after {latest:?}"));
+            } else if let Some(other) = served.insert(key.clone(), serial).filter(|other| *other != serial && key.starts_with("page")) {
+                self.wrong(Wrong::OldValue, format_args!("region {region} serves {serial} for {key}, and another region {other}"));
+            }
+        }
+        Some(())
+    }
+}
