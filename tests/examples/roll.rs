@@ -15,7 +15,7 @@ type RollResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 #[derive(Parser)]
 struct RollArgs {
     /// The release: a commit or a tag.
-    #[arg(default_value = "d9b8d92")]
+    #[arg(default_value = "afe621a")]
     commit: String,
     /// Use this binary of the release instead of building it.
     #[arg(long)]

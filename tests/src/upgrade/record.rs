@@ -5,7 +5,7 @@ use std::fs;
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use isochrone_ident::lock;
@@ -19,6 +19,8 @@ use super::relay::{NodeKeys, QuicResult, RecordingRelay};
 use crate::process::{Authority, Daemon};
 
 const STORES: [&str; 3] = ["data.redb", "strong.redb", "council.redb"];
+/// Releases since 0.5.0 have this directory beside their stores.
+const CACHE_FILES: &str = "data.redb-cache";
 const ANSWERS: &str = "answers.json.zst";
 const ROUNDS: usize = 3;
 
@@ -66,20 +68,59 @@ pub fn record(binary: &Path, folder: &Path) -> QuicResult<()> {
 fn record_directory(daemon: &mut Daemon, binary: &Path, balancer: &LoadBalancer, folder: &Path) -> QuicResult<()> {
     fs::create_dir_all(folder)?;
     balancer.route_to([daemon.http]);
-    let mut answers = BTreeMap::new();
+    let mut answers = fill_cache(daemon.http);
     for (client, signal) in [("ann", "TERM"), ("bo", "KILL")] {
         (0..ROUNDS).for_each(|round| balancer.round(client, round));
         load::verify(daemon.http, client, ROUNDS);
         answers.extend(load::expected(client, ROUNDS).into_iter().map(|(target, ..)| (target.clone(), shown(daemon.http, &target))));
         daemon.signal(signal);
         if !daemon.wait_end().success() {
-            for store in STORES {
-                write_packed(&folder.join(format!("{store}.zst")), &fs::read(daemon.dir.path().join("data").join(store))?);
-            }
+            pack(&daemon.dir.path().join("data"), folder)?;
         }
         fleet::run(daemon, binary);
     }
     write_packed(&folder.join(ANSWERS), &serde_json::to_vec(&answers)?);
+    Ok(())
+}
+
+/// Writes evictable keys of each kind, and returns what their reads respond. The graceful stop that follows puts them into files.
+fn fill_cache(at: SocketAddr) -> BTreeMap<String, Value> {
+    const HASH: &str = "*4\r\n$4\r\nname\r\n$3\r\nAnn\r\n$6\r\nvisits\r\n$1\r\n7\r\n";
+    let mut writes = vec![
+        TokenRequest::new("PUT /v1/kv/cache/expiring", "in ninety years").with("cache-control", "max-age=2840000000"),
+        TokenRequest::new("PUT /v1/kv/cache/hash", HASH).with("content-type", "application/vnd.isochrone.hash"),
+        TokenRequest::new("POST /v1/counters/cache/visits", json!({"add": 7})),
+        TokenRequest::new("POST /v1/sets/cache/tags", json!({"add": ["red", "green"]})),
+        TokenRequest::new("POST /v1/maps/cache/user", json!({"set": {"name": "Ann"}})),
+    ];
+    // The second write of each page replaces the first.
+    for filler in ["old ", "new "] {
+        writes.extend((0..16).map(|power| TokenRequest::new(format!("PUT /v1/kv/cache/page-{power}"), filler.repeat(1 << power))));
+    }
+    let mut answers = BTreeMap::new();
+    for write in writes {
+        write.succeed(at);
+        let (_, target) = write.line.split_once(' ').expect("a method and a target");
+        answers.insert(target.to_owned(), shown(at, target));
+    }
+    answers
+}
+
+/// The files of a data directory or a recording that hold keys, relative to it.
+fn stored_files(directory: &Path, suffix: &str) -> Vec<PathBuf> {
+    let cache_files = fs::read_dir(directory.join(CACHE_FILES)).into_iter().flatten().map(|file| {
+        let name = file.expect("an entry").file_name().into_string().expect("an ASCII name");
+        Path::new(CACHE_FILES).join(name.trim_end_matches(suffix))
+    });
+    STORES.into_iter().map(PathBuf::from).chain(cache_files).collect()
+}
+
+fn pack(data: &Path, folder: &Path) -> QuicResult<()> {
+    for name in stored_files(data, "") {
+        let packed = folder.join(name.with_added_extension("zst"));
+        fs::create_dir_all(packed.parent().expect("it is in the folder"))?;
+        write_packed(&packed, &fs::read(data.join(name))?);
+    }
     Ok(())
 }
 
@@ -113,9 +154,11 @@ pub fn unpack(authority: &Authority, folder: &Path) -> Daemon {
     const PAGE: [u8; 4096] = [0; 4096];
     let daemon = fleet::prepare(authority, 1, None, "");
     let data = daemon.dir.path().join("data");
-    fs::create_dir(&data).expect("made");
-    for store in STORES {
-        let (bytes, file) = (read_packed(&folder.join(format!("{store}.zst"))), fs::File::create(data.join(store)).expect("made"));
+    for name in stored_files(folder, ".zst") {
+        let bytes = read_packed(&folder.join(name.with_added_extension("zst")));
+        let path = data.join(name);
+        fs::create_dir_all(path.parent().expect("it is in the directory")).expect("made");
+        let file = fs::File::create(path).expect("made");
         file.set_len(bytes.len() as u64).expect("grown");
         for (at, page) in bytes.chunks(PAGE.len()).enumerate().filter(|(_, page)| *page != PAGE) {
             file.write_all_at(page, (at * PAGE.len()) as u64).expect("written");
