@@ -47,7 +47,7 @@ const CLUSTER_OPTIONS: ClusterOptions = ClusterOptions {
     hot_hits: 8,
 };
 
-/// Runs a host from boot until it crashes. Startup failures and fatal errors are recorded in [`Shared::fatal`].
+/// Runs a host from boot until it crashes. Startup failures and fatal errors are recorded in [`World::fatal`].
 ///
 /// # Errors
 /// Never. The harness stops the host.

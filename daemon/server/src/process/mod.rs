@@ -1,6 +1,6 @@
 //! The daemon process: its runtimes, listeners and signal handling.
 //!
-//! Startup follows a fixed order (M13), and so does the [`shutdown`]:
+//! Startup follows a fixed order (M13), and so does the shutdown:
 //!
 //! ```text
 //!   stores, mesh ─> client and proxy listeners (503 until joined) ─> admin listener ─> joined, sites active ─> ready
