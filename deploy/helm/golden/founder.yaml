@@ -9,6 +9,7 @@ metadata:
     app.kubernetes.io/instance: "founder"
 spec:
   maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow # or a pod that never becomes ready would block its node's drain
   selector:
     matchLabels:
       app.kubernetes.io/name: isochrone
@@ -104,7 +105,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 90
+      terminationGracePeriodSeconds: 110
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -143,6 +144,7 @@ spec:
             - --set=peer.cert=/etc/isochrone/peer/node.crt
             - --set=peer.key=/etc/isochrone/peer/node.key
             - --set=auth.mode=none
+            - --set=survey.drain_notice=20s
             - --set=admin.listen=0.0.0.0:9090
             - --set=http.listen=0.0.0.0:8080
           ports:

@@ -63,6 +63,9 @@ nodeSelector: {}
 tolerations: []
 # Replaces the default, which prefers a node and a zone that have no other daemon of the cluster.
 affinity: {}
+# How long a stopping pod keeps serving while its health checks fail, so that Services and load balancers move its clients away.
+# A survey.drain_notice in `settings` takes precedence.
+drainNoticeSeconds: 20
 # Whether a node drain may evict only one of the cluster's daemons in this namespace at a time.
 disruptionBudget: true
 

@@ -9,6 +9,7 @@ metadata:
   labels: {{- include "isochrone.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow # or a pod that never becomes ready would block its node's drain
   selector:
     matchLabels: {{- include "isochrone.clusterLabels" . | nindent 6 }}
 {{- end }}

@@ -28,7 +28,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 90
+      terminationGracePeriodSeconds: {{ add .Values.drainNoticeSeconds 90 }}
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -81,6 +81,9 @@ spec:
             - --set=peer.cert=/etc/isochrone/peer/node.crt
             - --set=peer.key=/etc/isochrone/peer/node.key
             - --set=auth.mode={{ .Values.auth.mode }}
+            {{- if not (regexMatch "(?m)^\\s*(survey\\.)?drain_notice\\s*=" .Values.settings) }}
+            - --set=survey.drain_notice={{ .Values.drainNoticeSeconds }}s
+            {{- end }}
             - --set=admin.listen=0.0.0.0:9090
             - --set=http.listen=0.0.0.0:8080
             {{- with .Values.http.publicUrl }}
