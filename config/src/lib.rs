@@ -73,6 +73,7 @@ mod token_keys;
 mod units;
 mod unix_upstream;
 mod value;
+mod volumes;
 mod web;
 
 pub use access::{AccessMethod, AccessSpec, BasicSpec, ClientCertificateSpec, CorsSpec, ForwardSpec, JwtIssuerSpec, JwtSpec, JwtToken};

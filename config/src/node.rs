@@ -34,6 +34,12 @@ impl Provenance {
         self.0.get(key).map_or(Origin::Default, |placed| placed.origin.clone())
     }
 
+    /// Shows another default for a key.
+    pub(crate) fn replace_default(&mut self, key: &'static str, text: &str) {
+        let mut merged = merge(&NODE, vec![crate::strict::read_override(&NODE, key, text, Origin::Default)]);
+        self.0.extend(merged.values.remove_entry(key));
+    }
+
     /// The value of that key as TOML writes it, secrets hidden; `None` when it is unset.
     #[must_use]
     pub fn value(&self, key: &str) -> Option<String> {
@@ -51,7 +57,8 @@ impl NodeSettings {
         load_file(Vec::new(), file, env.collect(), flags)
     }
 
-    /// Like [`NodeSettings::load`], but the defaults of the memory budgets suit a process that may use `memory_bytes`.
+    /// Like [`NodeSettings::load`], but the memory budgets suit a process that may use `memory_bytes`. The provenance has their
+    /// upper bounds, and the settings have what fits.
     ///
     /// # Errors
     /// [`Problems`]: every error in every layer, each with its location.
@@ -61,7 +68,9 @@ impl NodeSettings {
         flags: &[(String, String)],
         memory_bytes: u64,
     ) -> Result<Loaded, Problems> {
-        load_file(machine_defaults(memory_bytes), file, env.collect(), flags)
+        let mut loaded = load_file(machine_defaults(memory_bytes), file, env.collect(), flags)?;
+        loaded.settings.fit_memory(memory_bytes);
+        Ok(loaded)
     }
 
     /// Like [`NodeSettings::load`], but takes the file's text. `path` is used in errors, and relative paths are resolved against its

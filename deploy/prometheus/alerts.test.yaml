@@ -193,3 +193,75 @@ tests:
       - expr: count by (instance) (ALERTS{alertname="IsochroneAuditEventsDropped", alertstate="firing"})
         eval_time: 30m
         exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_health_level{instance="healthy"}', values: 1+0x60}
+      - {series: 'isochrone_health_level{instance="failing"}', values: 2+0x60}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneProblem", alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_health_level{instance="healthy"}', values: 0+0x60}
+      - {series: 'isochrone_health_level{instance="failing"}', values: 1+0x60}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneNeedsAttention", alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_volume_free_bytes{instance="healthy"}', values: 20+0x60}
+      - {series: 'isochrone_volume_free_bytes{instance="failing"}', values: 5+0x60}
+      - {series: 'isochrone_volume_bytes{instance="healthy"}', values: 100+0x60}
+      - {series: 'isochrone_volume_bytes{instance="failing"}', values: 100+0x60}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneDiskSpaceLow", alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_memory_used_bytes{instance="healthy"}', values: 72+0x60}
+      - {series: 'isochrone_memory_used_bytes{instance="failing"}', values: 90+0x60}
+      - {series: 'isochrone_memory_limit_bytes{instance="healthy"}', values: 100+0x60}
+      - {series: 'isochrone_memory_limit_bytes{instance="failing"}', values: 100+0x60}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneMemoryLow", alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_proxy_errors_total{instance="healthy", origin="shop"}', values: 0+1x60}
+      - {series: 'isochrone_proxy_errors_total{instance="failing", origin="shop"}', values: 0+50x60}
+      - {series: 'isochrone_proxy_requests_total{instance="healthy", origin="shop", cache="miss"}', values: 0+100x60}
+      - {series: 'isochrone_proxy_requests_total{instance="failing", origin="shop", cache="miss"}', values: 0+100x60}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneSiteFailing", alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_proxy_cache_early_evictions_total{instance="healthy"}', values: 0+50x60}
+      - {series: 'isochrone_proxy_cache_early_evictions_total{instance="failing"}', values: 0+50x60}
+      - {series: 'isochrone_proxy_requests_total{instance="healthy", origin="shop", cache="miss"}', values: 0+100x60}
+      - {series: 'isochrone_proxy_requests_total{instance="failing", origin="shop", cache="miss"}', values: 0+100x60}
+      - {series: 'isochrone_proxy_cache_bytes_max{instance="healthy", tier="disk"}', values: 100+0x60}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneProxyCacheTooSmall", alertstate="firing"})
+        eval_time: 55m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'isochrone_proxy_cache_disk_suspended{instance="healthy"}', values: 0+0x60}
+      - {series: 'isochrone_proxy_cache_disk_suspended{instance="failing"}', values: 1+0x60}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneProxyDiskFailing", alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]

@@ -10,6 +10,23 @@ groups:
           summary: Prometheus cannot scrape this daemon.
           description: Read its log, and start it again.
 
+      # These two cover whatever `isochrone status` reports. The other rules name the common causes.
+      - alert: IsochroneProblem
+        expr: isochrone_health_level == 2
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: This daemon reports a problem that makes requests fail.
+          description: Run isochrone status, which says what is wrong and what to do.
+
+      - alert: IsochroneNeedsAttention
+        expr: isochrone_health_level > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: This daemon has reported a warning or a problem for half an hour.
+          description: Run isochrone status, which says what is wrong and what to do.
+
       - alert: IsochroneCutOff
         expr: 2 * (isochrone_gossip_members{liveness="alive"} + 1) <= ignoring (liveness) isochrone_council_members
         for: 1m
@@ -89,6 +106,22 @@ groups:
           summary: The store is full, and writes are rejected.
           description: Delete keys, or raise the limit that the 507 responses name.
 
+      - alert: IsochroneDiskSpaceLow
+        expr: isochrone_volume_free_bytes / isochrone_volume_bytes < 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Less than 10 % of the volume of {{ $labels.setting }} is free.
+          description: Free space or enlarge the volume. A full one rejects new durable data, and shrinks the caches.
+
+      - alert: IsochroneMemoryLow
+        expr: isochrone_memory_used_bytes / isochrone_memory_limit_bytes > 0.82
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Memory is short although cached values have made way, so clients are slowed down.
+          description: Raise the memory limit, or reduce the number of keys and connections.
+
       - alert: IsochroneBackupStale
         expr: time() - isochrone_backup_last_success_timestamp_seconds > (isochrone_backup_stale_after_seconds > 0)
         for: 10m
@@ -136,11 +169,39 @@ groups:
           summary: More than 10 % of the upstream attempts for an origin fail.
           description: Look at its upstreams on the status page.
 
-      - alert: IsochroneHttpsCertificateExpiring
-        expr: isochrone_http_certificate_expiry_timestamp_seconds - time() < 14 * 86400 or isochrone_proxy_tls_not_after_seconds - time() < 14 * 86400
+      - alert: IsochroneSiteFailing
+        expr: rate(isochrone_proxy_errors_total[5m]) / sum without (cache) (rate(isochrone_proxy_requests_total[5m])) > 0.05
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: More than 5 % of the requests for the site {{ $labels.origin }} end with a 5xx status.
+          description: Read the access log, whose `detail` says whether the origin or the daemon responded.
+
+      - alert: IsochroneProxyCacheTooSmall
+        expr: |
+          rate(isochrone_proxy_cache_early_evictions_total[15m])
+            / sum without (origin, cache) (rate(isochrone_proxy_requests_total[15m])) > 0.2
+          unless ignoring (tier) isochrone_proxy_cache_bytes_max{tier="disk"}
+        for: 30m
         labels: {severity: warning}
         annotations:
-          summary: An HTTPS certificate expires within 14 days.
+          summary: For every fifth request, the proxy evicts a response that it stored less than a minute ago.
+          description: Raise proxy.memory_bytes, or set proxy.disk_dir.
+
+      - alert: IsochroneProxyDiskFailing
+        expr: isochrone_proxy_cache_disk_suspended == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The proxy cannot write to proxy.disk_dir, and caches in memory only.
+          description: The daemon's log has the error.
+
+      - alert: IsochroneHttpsCertificateExpiring
+        expr: isochrone_http_certificate_expiry_timestamp_seconds - time() < 7 * 86400 or isochrone_proxy_tls_not_after_seconds - time() < 14 * 86400
+        for: 10m # A daemon that has just joined has a two-day certificate until its first renewal.
+        labels: {severity: warning}
+        annotations:
+          summary: An HTTPS certificate expires soon.
           description: Replace its files. The daemon reloads them without a restart.
 
       - alert: IsochroneAcmeOrderFailing

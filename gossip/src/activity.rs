@@ -19,6 +19,8 @@ pub(crate) struct LinkActivity {
     streams: Arc<()>,
     /// Each open channel holds a clone.
     channels: Arc<()>,
+    /// Each open lasting channel holds a clone.
+    lasting_channels: Arc<()>,
     /// When a stream was last seen open, in milliseconds.
     used_ms: AtomicU64,
     /// When a datagram was last sent, in milliseconds.
@@ -32,6 +34,7 @@ pub(crate) struct LinkActivity {
 pub(crate) struct LinkUse {
     _stream: Arc<()>,
     _channel: Option<Arc<()>>,
+    _lasting: Option<Arc<()>>,
 }
 
 /// The totals of a connection's frames.
@@ -60,6 +63,7 @@ impl LinkActivity {
         Self {
             streams: Arc::default(),
             channels: Arc::default(),
+            lasting_channels: Arc::default(),
             used_ms,
             datagram_ms,
             acks: Mutex::default(),
@@ -70,12 +74,21 @@ impl LinkActivity {
     /// Records the start of a call.
     pub(crate) fn begin_call(&self, now: Duration) -> LinkUse {
         self.used_ms.store(millis(now), Ordering::Relaxed);
-        LinkUse { _stream: Arc::clone(&self.streams), _channel: None }
+        LinkUse { _stream: Arc::clone(&self.streams), _channel: None, _lasting: None }
     }
 
     /// Records the start of a channel.
     pub(crate) fn begin_channel(&self, now: Duration) -> LinkUse {
         LinkUse { _channel: Some(Arc::clone(&self.channels)), ..self.begin_call(now) }
+    }
+
+    /// Records the start of a lasting channel.
+    pub(crate) fn begin_lasting_channel(&self, now: Duration) -> LinkUse {
+        LinkUse { _lasting: Some(Arc::clone(&self.lasting_channels)), ..self.begin_channel(now) }
+    }
+
+    pub(crate) fn has_lasting_channels(&self) -> bool {
+        Arc::strong_count(&self.lasting_channels) > 1
     }
 
     pub(crate) fn sent_datagram(&self, now: Duration) {

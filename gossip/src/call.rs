@@ -153,6 +153,13 @@ pub trait Service: Send + Sync {
     /// Accepts a channel that a peer opened. Must not block: spawn a task to read it. The channel counts against the limit on inbound
     /// channels until both of its halves are dropped.
     fn stream(&self, from: PeerIdentity, service: ServiceId, channel: Channel);
+
+    /// Whether the bulk channels of this service continue while either daemon restarts. Both must agree on that.
+    #[doc(hidden)]
+    fn is_lasting(&self, service: ServiceId) -> bool {
+        let _ = service;
+        false
+    }
 }
 
 /// Decides which holders of a valid cluster certificate may connect. Members that the council has removed are refused (M2).
@@ -187,6 +194,13 @@ pub trait Admission: Send + Sync {
     fn admit_note(&self, peer: &Profile, note: &[u8], began: Instant) -> Result<(), String> {
         let _ = (peer, note, began);
         Ok(())
+    }
+
+    /// Whether a refused note is that of a clone of a running daemon. The peer's [`crate::Mesh::refused_as_clone`] then reports that.
+    #[doc(hidden)]
+    fn is_clone(&self, peer: NodeId, note: &[u8]) -> bool {
+        let _ = (peer, note);
+        false
     }
 }
 

@@ -8,6 +8,7 @@
 
 use std::fs;
 use std::io::{self, Write};
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256, PKCS_ED25519, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm, SubjectPublicKeyInfo,
 };
+use x509_parser::extensions::GeneralName;
 
 use crate::PeerIdentity;
 
@@ -25,6 +27,9 @@ pub const CA_VALIDITY: Duration = Duration::from_secs(10 * 365 * 86_400);
 pub const LEAF_VALIDITY: Duration = Duration::from_secs(365 * 86_400);
 /// Certificates are backdated by this much, so that daemons whose clocks are behind accept them.
 pub const BACKDATED: Duration = Duration::from_secs(86_400);
+
+/// The common name of the intermediate CA for HTTPS certificates.
+pub(crate) const SERVER_ISSUER: &str = "issuer of servers";
 
 /// A certificate and its private key, each as PEM text.
 #[derive(Clone)]
@@ -104,6 +109,26 @@ fn write_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 #[must_use]
 pub fn validity(pem: &[u8]) -> Option<(i64, i64)> {
     crate::tls::validity_of(isochrone_pem::certificates(pem).ok()?.first()?).ok()
+}
+
+/// The names and addresses in the first certificate in `pem`, if a cluster has issued it for HTTPS.
+#[doc(hidden)]
+#[must_use]
+pub fn names_issued_by_cluster(pem: &[u8]) -> Option<Vec<String>> {
+    let chain = isochrone_pem::certificates(pem).ok()?;
+    let (_, certificate) = x509_parser::parse_x509_certificate(chain.first()?).ok()?;
+    if certificate.issuer().iter_common_name().next()?.as_str().ok()? != SERVER_ISSUER {
+        return None;
+    }
+    let name_of = |name: &GeneralName<'_>| match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let ipv4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            Some(ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()?.to_string())
+        }
+        _ => None,
+    };
+    certificate.subject_alternative_name().ok()??.value.general_names.iter().map(name_of).collect()
 }
 
 /// Creates a CA for traffic between daemons only. It is valid from [`BACKDATED`] before `now` until `validity` after it.

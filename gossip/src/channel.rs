@@ -3,10 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, watch};
 
+use crate::ServiceId;
 use crate::activity::LinkUse;
-use crate::wire::{FrameError, PeerBytes, ResponseFrame, WireVersion, frame_of, length_of, read_frame, read_header};
+use crate::links::PeerLink;
+use crate::shared::MeshCore;
+use crate::wire::{FrameError, PeerBytes, ResponseFrame, Traffic, WireVersion, frame_of, length_of, read_frame, read_header};
 
 /// A bidirectional stream of frames. Dropping it closes it: cleanly if [`ChannelSender::finish`] was called, otherwise with a reset.
 #[derive(Debug)]
@@ -21,7 +25,7 @@ pub struct ChannelSender {
     stream: quinn::SendStream,
     frame_bytes_max: usize,
     finished: bool,
-    _hold: Arc<ChannelHold>,
+    hold: Arc<ChannelHold>,
 }
 
 /// The receiving half of a [`Channel`].
@@ -32,15 +36,50 @@ pub struct ChannelReceiver {
     frame_bytes_max: usize,
     /// Whether the peer's response to the opening frame has yet to be read.
     awaiting_response: bool,
-    _hold: Arc<ChannelHold>,
+    hold: Arc<ChannelHold>,
 }
 
 /// What a channel holds until both of its halves are dropped.
 #[derive(Debug)]
 pub(crate) struct ChannelHold {
-    pub(crate) _link: LinkUse,
+    link: LinkUse,
     /// Its place among the inbound channels, if the peer opened it.
-    pub(crate) _permit: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
+    on_linger: OnLinger,
+}
+
+/// What becomes of a channel when its connection starts to linger (see `linger`).
+#[derive(Debug)]
+enum OnLinger {
+    /// A foreground connection never does.
+    NotApplicable,
+    Fail(watch::Receiver<bool>),
+    Continue,
+}
+
+impl ChannelHold {
+    pub(crate) fn new(core: &MeshCore, link: &PeerLink, service: ServiceId, permit: Option<OwnedSemaphorePermit>) -> Self {
+        let on_linger = match link.traffic {
+            Traffic::Foreground => OnLinger::NotApplicable,
+            Traffic::Bulk if core.service.is_lasting(service) => OnLinger::Continue,
+            Traffic::Bulk => OnLinger::Fail(link.is_lingering.subscribe()),
+        };
+        let link = match on_linger {
+            OnLinger::Continue => link.activity.begin_lasting_channel(core.now()),
+            OnLinger::NotApplicable | OnLinger::Fail(_) => link.activity.begin_channel(core.now()),
+        };
+        Self { link, _permit: permit, on_linger }
+    }
+
+    /// Completes when the channel must fail.
+    async fn interrupted(&self) -> FrameError {
+        if let OnLinger::Fail(is_lingering) = &self.on_linger
+            && is_lingering.clone().wait_for(|is_lingering| *is_lingering).await.is_ok()
+        {
+            return FrameError::Broken("one of the two daemons is restarting".to_owned());
+        }
+        std::future::pending().await
+    }
 }
 
 /// Why a channel failed. It is unknown whether the last frames arrived.
@@ -90,8 +129,8 @@ impl Channel {
         hold: Arc<ChannelHold>,
     ) -> Self {
         Self {
-            sender: ChannelSender { stream: send, frame_bytes_max, finished: false, _hold: hold.clone() },
-            receiver: ChannelReceiver { stream: receive, version, frame_bytes_max, awaiting_response, _hold: hold },
+            sender: ChannelSender { stream: send, frame_bytes_max, finished: false, hold: hold.clone() },
+            receiver: ChannelReceiver { stream: receive, version, frame_bytes_max, awaiting_response, hold },
         }
     }
 
@@ -133,8 +172,12 @@ impl ChannelSender {
             return Err(FrameError::TooLong { bytes: frame.len(), bytes_max: self.frame_bytes_max }.into());
         }
         let length = Bytes::copy_from_slice(&length_of(&frame));
-        let sent = self.stream.write_all_chunks(&mut [length, frame]).await;
-        Ok(sent.map_err(|e| FrameError::Broken(e.to_string()))?)
+        let mut chunks = [length, frame];
+        tokio::select! {
+            biased;
+            error = self.hold.interrupted() => Err(error.into()),
+            sent = self.stream.write_all_chunks(&mut chunks) => Ok(sent.map_err(|e| FrameError::Broken(e.to_string()))?),
+        }
     }
 
     /// Closes the sending half cleanly. The peer receives `None` after the last frame.
@@ -149,6 +192,14 @@ impl Drop for ChannelSender {
     fn drop(&mut self) {
         if !self.finished {
             let _ = self.stream.reset(crate::wire::CloseCode::Malformed.code());
+        } else if let (OnLinger::Continue, Ok(runtime)) = (&self.hold.on_linger, Handle::try_current()) {
+            // A lingering connection must not close before the peer has the last frames.
+            let link = self.hold.link.clone();
+            let acknowledged = self.stream.stopped();
+            runtime.spawn(async move {
+                drop(acknowledged.await);
+                drop(link);
+            });
         }
     }
 }
@@ -167,14 +218,23 @@ impl ChannelReceiver {
     /// # Errors
     /// [`ChannelError`]. The channel is then unusable.
     pub async fn recv(&mut self) -> Result<Option<Bytes>, ChannelError> {
-        if self.awaiting_response {
-            match read_header(&mut self.stream, "response").await? {
-                ResponseFrame::Open => self.awaiting_response = false,
-                ResponseFrame::Busy => return Err(ChannelError::Busy),
-                ResponseFrame::Refused(reason) => return Err(ChannelError::Refused(reason)),
-                ResponseFrame::Done | ResponseFrame::Late | ResponseFrame::Overran => return Err(FrameError::Malformed("response").into()),
+        let read = async {
+            if self.awaiting_response {
+                match read_header(&mut self.stream, "response").await? {
+                    ResponseFrame::Open => self.awaiting_response = false,
+                    ResponseFrame::Busy => return Err(ChannelError::Busy),
+                    ResponseFrame::Refused(reason) => return Err(ChannelError::Refused(reason)),
+                    ResponseFrame::Done | ResponseFrame::Late | ResponseFrame::Overran => {
+                        return Err(FrameError::Malformed("response").into());
+                    }
+                }
             }
+            Ok(read_frame(&mut self.stream, self.frame_bytes_max).await?)
+        };
+        tokio::select! {
+            biased;
+            error = self.hold.interrupted() => Err(error.into()),
+            frame = read => frame,
         }
-        Ok(read_frame(&mut self.stream, self.frame_bytes_max).await?)
     }
 }

@@ -12,7 +12,7 @@ use crate::links::PeerLink;
 use crate::peers::Liveness;
 use crate::shared::MeshCore;
 use crate::wire::{CloseCode, Traffic};
-use crate::{dial, handshake, metrics};
+use crate::{dial, handshake, linger, metrics};
 
 /// How often path statistics are sampled (M6). An unhealthy link must be detected within a second.
 const PATHS_EVERY: Duration = Duration::from_millis(200);
@@ -30,6 +30,10 @@ const LEAVE_FLUSH_DELAY: Duration = Duration::from_millis(20);
 /// Accepts incoming connections until this daemon leaves the mesh.
 pub(crate) async fn accept(core: Arc<MeshCore>) {
     while let Some(incoming) = core.endpoint.accept().await {
+        if core.has_left() {
+            incoming.refuse();
+            continue;
+        }
         let Ok(permit) = core.inbound.handshakes.clone().try_acquire_owned() else {
             core.record_refusal("too-many-handshakes", &incoming.remote_address().ip().to_string(), "too many handshakes at once");
             incoming.refuse();
@@ -191,12 +195,29 @@ fn recheck_admission(core: &MeshCore) {
 /// Leaves the mesh: notifies the peers, then closes all connections. Takes at most `leave_timeout`.
 pub(crate) async fn leave(core: &MeshCore) {
     let until = Instant::now() + core.options.bounds.leave_timeout;
-    if core.left.send_replace(true) {
+    if !say_farewell(core).await {
         return;
+    }
+    core.endpoint.close(CloseCode::Leaving.code(), b"leaving");
+    let _ = tokio::time::timeout_at(until, core.endpoint.wait_idle()).await;
+}
+
+/// Leaves the mesh for the next process, and keeps the connections that have lasting channels.
+pub(crate) async fn leave_for_successor(core: &Arc<MeshCore>) {
+    say_farewell(core).await;
+    linger::keep_lasting_links(core);
+    for link in lock(&core.links).all() {
+        link.close(CloseCode::Leaving, "leaving");
+    }
+}
+
+/// Returns false if this daemon has left already.
+async fn say_farewell(core: &MeshCore) -> bool {
+    if core.left.send_replace(true) {
+        return false;
     }
     core.with_peers(|peers, now| peers.leave(now));
     // A closed connection sends nothing, so let the datagrams go out first.
     sleep(LEAVE_FLUSH_DELAY).await;
-    core.endpoint.close(crate::CloseCode::Leaving.code(), b"leaving");
-    let _ = tokio::time::timeout_at(until, core.endpoint.wait_idle()).await;
+    true
 }

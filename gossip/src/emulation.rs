@@ -133,14 +133,21 @@ impl EmulatedSockets {
     }
 }
 
+impl EmulatedSockets {
+    /// Adds the emulation to `inner`. Delayed packets are sent through `socket`, which is the same socket.
+    #[doc(hidden)]
+    pub fn wrap(&self, inner: Arc<dyn AsyncUdpSocket>, socket: std::net::UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
+        let line = Arc::new(DelayLine { state: Mutex::default(), due: Condvar::new() });
+        let thread_line = line.clone();
+        std::thread::Builder::new().name("emulation".to_owned()).spawn(move || thread_line.run(&socket))?;
+        Ok(Arc::new(EmulatedSocket { inner, line, shared: self.shared.clone() }))
+    }
+}
+
 impl Sockets for EmulatedSockets {
     fn bind(&self, addr: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>> {
         let socket = self.real.bind_std(addr)?;
-        let line = Arc::new(DelayLine { state: Mutex::default(), due: Condvar::new() });
-        let (thread_line, thread_socket) = (line.clone(), socket.try_clone()?);
-        std::thread::Builder::new().name("emulation".to_owned()).spawn(move || thread_line.run(&thread_socket))?;
-        let inner = TokioRuntime.wrap_udp_socket(socket)?;
-        Ok(Arc::new(EmulatedSocket { inner, line, shared: self.shared.clone() }))
+        self.wrap(TokioRuntime.wrap_udp_socket(socket.try_clone()?)?, socket)
     }
 }
 

@@ -43,15 +43,22 @@ const QUIET_IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Generates connection ids from a seed. Clones share the sequence.
 #[derive(Debug, Clone)]
-pub(crate) struct ConnectionIds(Arc<Mutex<StdRng>>);
+pub(crate) struct ConnectionIds {
+    rng: Arc<Mutex<StdRng>>,
+    prefix: Arc<[u8]>,
+}
 
 impl ConnectionIds {
-    pub(crate) fn new(seed: u64) -> Self {
-        Self(Arc::new(Mutex::new(StdRng::seed_from_u64(seed))))
+    pub(crate) fn new(seed: u64, prefix: &[u8]) -> Self {
+        Self { rng: Arc::new(Mutex::new(StdRng::seed_from_u64(seed))), prefix: prefix.into() }
     }
 
     fn draw(&self) -> ConnectionId {
-        ConnectionId::new(&lock(&self.0).random::<[u8; CONNECTION_ID_BYTES]>())
+        let mut id = lock(&self.rng).random::<[u8; CONNECTION_ID_BYTES]>();
+        for (byte, fixed) in id.iter_mut().zip(&*self.prefix) {
+            *byte = *fixed;
+        }
+        ConnectionId::new(&id)
     }
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use isochrone_ident::{NodeId, lock};
 use quinn::crypto::rustls::HandshakeData;
-use quinn::{Connection, ConnectionError, RecvStream};
+use quinn::{Connection, ConnectionError, RecvStream, VarInt};
 use rustls_pki_types::CertificateDer;
 use tokio::time::{Instant, timeout};
 use tracing::debug;
@@ -29,6 +29,8 @@ use crate::{PeerIdentity, metrics, serve};
 
 /// The name sent as SNI. Daemons are identified by their SAN URI, so all use the same name.
 const SERVER_NAME: &str = "isochrone";
+/// The close code for a clone. It follows those of [`CloseCode`].
+const CLONE: VarInt = VarInt::from_u32(13);
 
 /// Why no link was established. The connection, if there was one, is closed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -39,6 +41,12 @@ pub(crate) enum HandshakeError {
     /// The peer refused us.
     #[error("the peer refused us ({0})")]
     ByPeer(CloseCode),
+    /// We refused the peer as a clone.
+    #[error("refused (clone): it runs on a copy of the disk of node {0}, which is running too; stop the copy")]
+    Clone(NodeId),
+    /// The peer refused us as a clone.
+    #[error("the peer refused us (clone)")]
+    ByPeerAsClone,
     /// The QUIC or TLS handshake failed.
     #[error("the handshake failed ({label}): {reason}")]
     Handshake { label: &'static str, reason: String },
@@ -59,7 +67,8 @@ impl HandshakeError {
     fn as_str(&self) -> &'static str {
         match self {
             Self::Refused { code, .. } => code.as_str(),
-            Self::ByPeer(_) => "by-peer",
+            Self::Clone(_) => "clone",
+            Self::ByPeer(_) | Self::ByPeerAsClone => "by-peer",
             Self::Handshake { label, .. } => label,
             Self::Address(_) => "address",
             Self::TimedOut(_) => "timeout",
@@ -69,10 +78,12 @@ impl HandshakeError {
 
 impl From<ConnectionError> for HandshakeError {
     fn from(error: ConnectionError) -> Self {
-        if let ConnectionError::ApplicationClosed(close) = &error
-            && let Some(code) = CloseCode::of(close.error_code)
-        {
-            return Self::ByPeer(code);
+        if let ConnectionError::ApplicationClosed(close) = &error {
+            if close.error_code == CLONE {
+                return Self::ByPeerAsClone;
+            } else if let Some(code) = CloseCode::of(close.error_code) {
+                return Self::ByPeer(code);
+            }
         }
         Self::Handshake { label: failure_label(&error), reason: error.to_string() }
     }
@@ -153,8 +164,12 @@ fn register_or_close(
 ) -> Result<Arc<PeerLink>, HandshakeError> {
     let outcome = greeted.and_then(|link| register(core, PeerLink { is_quiet, ..link }));
     if let Err(error) = &outcome {
-        let code = if let HandshakeError::Refused { code, .. } = error { *code } else { CloseCode::BadGreeting };
-        connection.close(code.code(), crate::wire::truncated_reason(&error.to_string()).as_bytes());
+        let code = match error {
+            HandshakeError::Refused { code, .. } => code.code(),
+            HandshakeError::Clone(_) => CLONE,
+            _ => CloseCode::BadGreeting.code(),
+        };
+        connection.close(code, crate::wire::truncated_reason(&error.to_string()).as_bytes());
     }
     outcome
 }
@@ -267,13 +282,20 @@ async fn check_note(
         Some(Ok(GreetingFrame::Note(note))) => note,
         _ => Bytes::new(),
     };
-    core.admission.admit_note(&hello.profile, &note, began).map_err(|reason| HandshakeError::refused(CloseCode::NodeIdTaken, reason))
+    let node = hello.profile.identity.node;
+    match core.admission.admit_note(&hello.profile, &note, began) {
+        Ok(()) => Ok(()),
+        Err(_) if core.admission.is_clone(node, &note) => Err(HandshakeError::Clone(node)),
+        Err(reason) => Err(HandshakeError::refused(CloseCode::NodeIdTaken, reason)),
+    }
 }
 
-/// Records it if an authenticated peer refused us because our store is retired or we were removed (M2). Returns `error` unchanged.
+/// Records it if an authenticated peer refused us because our store is retired, we were removed, or we are a clone (M2, M12). Returns `error` unchanged.
 fn record_rejection(core: &MeshCore, by: &PeerIdentity, error: HandshakeError) -> HandshakeError {
-    if let HandshakeError::ByPeer(code) = error {
-        core.record_close_code(by.node, Some(code));
+    match error {
+        HandshakeError::ByPeer(code) => core.record_close_code(by.node, Some(code)),
+        HandshakeError::ByPeerAsClone => drop(core.refused_as_clone.send_replace(Some(by.node))),
+        _ => {}
     }
     error
 }
@@ -318,6 +340,7 @@ fn link_of(core: &MeshCore, connection: &Connection, hello: PeerHello, dialer: N
         counted: Default::default(),
         is_quiet: false,
         activity: LinkActivity::new(core.now()),
+        is_lingering: Default::default(),
     }
 }
 
@@ -329,6 +352,9 @@ fn node_id_taken(link: &PeerLink) -> HandshakeError {
 
 /// Registers the link, closes the links that it supersedes, and starts serving it.
 fn register(core: &Arc<MeshCore>, link: PeerLink) -> Result<Arc<PeerLink>, HandshakeError> {
+    if core.has_left() {
+        return Err(HandshakeError::refused(CloseCode::Leaving, "leaving"));
+    }
     let link = Arc::new(link);
     let (dead, spare) = match lock(&core.links).add(link.clone(), core.options.bounds.connections_max) {
         AddOutcome::Added { dead, spare } => (dead, spare),

@@ -101,7 +101,7 @@ impl SealedIssuer {
     /// [`SignError`].
     pub fn with_https(self, ca: &CertificatePem, seal: &SealKey, now: WallMicros) -> Result<Self, SignError> {
         let key = certs::new_key(&PKCS_ECDSA_P256_SHA256)?;
-        let mut params = issuer_params("issuer of servers", ca, &key, now, Duration::ZERO)?;
+        let mut params = issuer_params(certs::SERVER_ISSUER, ca, &key, now, Duration::ZERO)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         Ok(Self { https: Some(Box::new(Self::seal(ca, &params, &key, seal, Duration::ZERO)?)), ..self })
     }
@@ -111,9 +111,25 @@ impl SealedIssuer {
     /// # Errors
     /// [`SignError`].
     pub fn sign_https(&self, seal: &SealKey, names: &[String], public_key: &[u8], now: WallMicros) -> Result<Option<String>, SignError> {
+        self.sign_https_for(seal, names, public_key, now, Duration::MAX)
+    }
+
+    /// Like [`SealedIssuer::sign_https`], for a certificate that lasts at most `lifetime_max`.
+    ///
+    /// # Errors
+    /// [`SignError`].
+    #[doc(hidden)]
+    pub fn sign_https_for(
+        &self,
+        seal: &SealKey,
+        names: &[String],
+        public_key: &[u8],
+        now: WallMicros,
+        lifetime_max: Duration,
+    ) -> Result<Option<String>, SignError> {
         let Some(issuer) = &self.https else { return Ok(None) };
         let key = SubjectPublicKeyInfo::from_der(public_key).map_err(|_| SignError::PublicKey)?;
-        let lifetime = remaining_lifetime(&issuer.certificate, now, Duration::ZERO)?;
+        let lifetime = remaining_lifetime(&issuer.certificate, now, Duration::ZERO)?.min(lifetime_max);
         Ok(Some(certs::certify_server(&issuer.open(seal)?, names, &key, now, lifetime)? + &issuer.certificate))
     }
 

@@ -54,6 +54,7 @@ mod handshake;
 mod health;
 mod identity;
 mod issuer;
+mod linger;
 mod links;
 mod membership;
 mod mesh;

@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use isochrone_ident::{Incarnation, NodeId};
+use tokio::sync::watch;
 
 use crate::activity::LinkActivity;
 use crate::wire::{CloseCode, Profile, Traffic, WireVersion};
@@ -35,6 +36,8 @@ pub(crate) struct PeerLink {
     /// Whether this end sends almost no keep-alives (see `activity`).
     pub(crate) is_quiet: bool,
     pub(crate) activity: LinkActivity,
+    /// Whether only its lasting channels may use it (see `linger`).
+    pub(crate) is_lingering: watch::Sender<bool>,
 }
 
 impl PeerLink {
@@ -103,6 +106,7 @@ fn compare_claims(old: &LinkClaim, new: &LinkClaim, simultaneous: Duration) -> L
 #[derive(Debug)]
 pub(crate) struct PeerLinks {
     by_peer: BTreeMap<(NodeId, Traffic), Vec<Arc<PeerLink>>>,
+    lingering: Vec<Arc<PeerLink>>,
     simultaneous: Duration,
 }
 
@@ -129,7 +133,7 @@ pub(crate) enum NodeIdStatus {
 impl PeerLinks {
     /// Creates an empty set. Connections established within `simultaneous` of each other count as dialed at the same time.
     pub(crate) fn new(simultaneous: Duration) -> Self {
-        Self { by_peer: BTreeMap::new(), simultaneous }
+        Self { by_peer: BTreeMap::new(), lingering: Vec::new(), simultaneous }
     }
 
     /// Checks whether another process, with the same or a newer incarnation, is connected under the peer's node id (M2).
@@ -189,6 +193,7 @@ impl PeerLinks {
 
     /// Removes a closed connection. Returns true if it was the peer's last foreground connection.
     pub(crate) fn remove(&mut self, link: &PeerLink) -> bool {
+        self.lingering.retain(|other| other.number != link.number);
         let place = (link.node(), link.traffic);
         let Some(links) = self.by_peer.get_mut(&place) else { return false };
         links.retain(|other| other.number != link.number);
@@ -198,7 +203,19 @@ impl PeerLinks {
         link.traffic == Traffic::Foreground && !self.by_peer.contains_key(&place)
     }
 
-    /// All connections, in a deterministic order.
+    /// Moves a connection to the lingering ones.
+    pub(crate) fn set_aside(&mut self, link: &Arc<PeerLink>) {
+        self.remove(link);
+        if link.is_open() {
+            self.lingering.push(Arc::clone(link));
+        }
+    }
+
+    pub(crate) fn lingering(&self) -> impl Iterator<Item = &Arc<PeerLink>> {
+        self.lingering.iter()
+    }
+
+    /// All connections but the lingering ones, in a deterministic order.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<PeerLink>> {
         self.by_peer.values().flatten()
     }

@@ -274,6 +274,13 @@ impl Mesh {
         self.core.disowned.subscribe()
     }
 
+    /// The last authenticated peer that refused this daemon as a clone of a running one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn refused_as_clone(&self) -> watch::Receiver<Option<NodeId>> {
+        self.core.refused_as_clone.subscribe()
+    }
+
     /// The first authenticated peer that reported that the council has removed this daemon ([`crate::CloseCode::NotAdmitted`]). It is
     /// `None` until then, and never changes afterwards.
     #[must_use]
@@ -307,6 +314,18 @@ impl Mesh {
     pub async fn leave(&self) {
         driver::leave(&self.core).await;
     }
+
+    /// Like [`Mesh::leave`], for a process that keeps running. Its [lasting channels](Service::is_lasting) continue (M17).
+    #[doc(hidden)]
+    pub async fn leave_for_successor(&self) {
+        driver::leave_for_successor(&self.core).await;
+    }
+
+    /// Waits until the channels that [`Mesh::leave_for_successor`] has kept have ended.
+    #[doc(hidden)]
+    pub async fn wait_for_lasting_channels(&self) {
+        crate::linger::wait_until_closed(&self.core).await;
+    }
 }
 
 /// Performs every fallible step of startup, before any task is spawned.
@@ -320,7 +339,7 @@ fn build(
     metrics::certificate(material.expires_at);
     let mut rng = StdRng::seed_from_u64(start_seed(&options));
     let transport = endpoint::transport_of(&options.bounds, false);
-    let connection_ids = ConnectionIds::new(rng.random());
+    let connection_ids = ConnectionIds::new(rng.random(), sockets.connection_id_prefix());
     let server = endpoint::server_config_of(&material, &transport, options.bounds.handshakes_max);
     let listen_error = |error| StartError::Listen { listen: options.listen, error };
     let key = options.credentials.read()?.key;

@@ -98,7 +98,7 @@ pub(crate) async fn open(core: &Arc<MeshCore>, to: NodeId, service: ServiceId, c
     check_body(core, &Bytes::new())?;
     let deadline = Instant::now() + core.connect_wait(to);
     let link = link_to(core, to, class, deadline).await?;
-    let hold = ChannelHold { _link: link.activity.begin_channel(core.now()), _permit: None };
+    let hold = ChannelHold::new(core, &link, service, None);
     let (mut send, receive) = open_stream(&link, deadline).await?;
     let opening = frame_of(&OpeningFrame::Channel { service });
     send.write_all(&opening).await.map_err(|e| CallError::Broken { to, reason: e.to_string() })?;

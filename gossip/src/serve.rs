@@ -17,7 +17,7 @@ use crate::shared::{InboundLimits, MeshCore};
 use crate::wire::{
     CloseCode, FrameError, OpeningFrame, ResponseFrame, Traffic, frame_of, length_of, read_body, read_header, read_length, truncated_reason,
 };
-use crate::{PeerBytes, Refused, ServiceId, metrics};
+use crate::{PeerBytes, Refused, ServiceId, linger, metrics};
 
 /// Serves a connection until it closes, then unregisters it.
 pub(crate) async fn run(core: Arc<MeshCore>, link: Arc<PeerLink>) {
@@ -80,6 +80,8 @@ async fn serve_stream(core: Arc<MeshCore>, link: Arc<PeerLink>, send: SendStream
     let opening = timeout(core.options.bounds.handshake_timeout, read_header(&mut receive, "opening")).await;
     let stream = ServedStream { core: &core, link: &link, arrived, send, receive };
     let outcome = match opening {
+        Ok(Ok(_)) if *link.is_lingering.borrow() => stream.respond_without_body(&ResponseFrame::Busy, "busy").await,
+        Ok(Ok(OpeningFrame::Channel { service: linger::NOTICE })) if link.traffic == Traffic::Bulk => return linger::begin(&core, &link),
         Ok(Ok(OpeningFrame::Call { service, deadline_ms })) => stream.call(service, Duration::from_millis(deadline_ms.into())).await,
         Ok(Ok(OpeningFrame::Channel { service })) => stream.channel(service).await,
         Ok(Err(error)) => stream.refuse(&error),
@@ -165,7 +167,7 @@ impl ServedStream<'_> {
             return self.respond_without_body(&ResponseFrame::Busy, "busy").await;
         };
         let bytes_max = self.core.options.bounds.frame_bytes_max;
-        let hold = ChannelHold { _link: self.link.activity.begin_channel(self.core.now()), _permit: Some(permit) };
+        let hold = ChannelHold::new(self.core, self.link, service, Some(permit));
         match Channel::accept(self.send, self.receive, self.link.version, bytes_max, hold).await {
             Ok(channel) => {
                 self.core.service.stream(self.link.profile.identity.clone(), service, channel);

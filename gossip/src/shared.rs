@@ -63,6 +63,8 @@ pub(crate) struct MeshCore {
     pub(crate) left: watch::Sender<bool>,
     /// The first peer that reported this daemon's store as retired.
     pub(crate) disowned: watch::Sender<Option<NodeId>>,
+    /// The last peer that refused this daemon as a clone.
+    pub(crate) refused_as_clone: watch::Sender<Option<NodeId>>,
     pub(crate) expelled: watch::Sender<Option<NodeId>>,
     refusals: Mutex<BTreeSet<(&'static str, String)>>,
 }
@@ -173,6 +175,7 @@ impl MeshCore {
             calls: CallMetrics::new(),
             left: watch::Sender::new(false),
             disowned: watch::Sender::new(None),
+            refused_as_clone: watch::Sender::new(None),
             expelled: watch::Sender::new(None),
             refusals: Mutex::default(),
         }
@@ -313,7 +316,10 @@ impl MeshCore {
 
     /// Closes the connections of a peer that has lost admission. The close code tells it whether it may return with a new store.
     pub(crate) fn expel(&self, node: NodeId, reason: &str) {
-        let links: Vec<_> = lock(&self.links).all().filter(|link| link.node() == node).cloned().collect();
+        let links: Vec<_> = {
+            let links = lock(&self.links);
+            links.all().chain(links.lingering()).filter(|link| link.node() == node).cloned().collect()
+        };
         for link in links {
             let profile = &link.profile;
             let is_admitted = self.admission.admit(&profile.identity).is_ok();

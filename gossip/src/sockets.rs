@@ -23,6 +23,12 @@ pub trait Sockets: Send + Sync {
         Arc::new(TokioRuntime)
     }
 
+    /// The bytes that this process's connection ids start with, for a socket that it shares with other processes.
+    #[doc(hidden)]
+    fn connection_id_prefix(&self) -> &[u8] {
+        &[]
+    }
+
     /// Resolves `host:port` to addresses, in the order in which to try them. A literal address resolves to itself.
     fn resolve(&self, name: &str) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
         let name = name.to_owned();
@@ -50,7 +56,8 @@ impl Default for RealSockets {
 
 impl RealSockets {
     /// A bound, non-blocking socket.
-    pub(crate) fn bind_std(&self, addr: SocketAddr) -> io::Result<std::net::UdpSocket> {
+    #[doc(hidden)]
+    pub fn bind_std(&self, addr: SocketAddr) -> io::Result<std::net::UdpSocket> {
         let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
         if addr.is_ipv6() && addr.ip().is_unspecified() {
             socket.set_only_v6(false)?;

@@ -113,7 +113,8 @@ impl Traffic {
     }
 }
 
-/// Identifies the service that a call or channel is for. The daemon assigns the numbers, from 0 to 255.
+/// Identifies the service that a call or channel is for. The daemon assigns the numbers, from 0 to 255. The mesh itself uses a bulk
+/// channel for 255.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ServiceId(pub u8);
 

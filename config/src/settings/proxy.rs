@@ -87,7 +87,8 @@ declare_settings! {
             field disk_dir: Option<PathBuf>,
         },
         "proxy.disk_bytes" {
-            doc: "The maximum size of the cached responses in proxy.disk_dir.",
+            doc: "The maximum size of the cached responses in proxy.disk_dir. The default is at most three quarters of its volume, or a \
+                  quarter if that also holds node.data_dir.",
             kind: bytes(ByteSize::mib(64), ByteSize::gib(1 << 20)),
             with: default("10GiB"),
             field disk_bytes: ByteSize,

@@ -14,26 +14,25 @@ declare_settings! {
     STORE = "" {
         "store.disk_bytes" {
             doc: "The maximum amount of data on disk, as counted by the store. Above it, writes get 507 and reads continue. The database \
-                  file can be twice this size, because its pages are copy-on-write, and the write-ahead log takes 64MiB to 256MiB. Set it \
-                  below half the size of the volume.",
+                  file can be twice this size, because its pages are copy-on-write, and the write-ahead log takes up to 256MiB. The \
+                  default is at most three quarters of the volume.",
             kind: bytes(ByteSize::mib(16), ByteSize::gib(1 << 20)),
             with: default("20GiB"),
             field disk_bytes: ByteSize,
         },
         "store.evictable_bytes" {
             doc: "The part of store.disk_bytes that evictable namespaces may use. Above it, expired entries are evicted first, and then \
-                  the least used. Their files take up to 1.3 times this size. Their keys must also fit in store.memory_bytes.",
+                  the least used. Their files take up to 1.3 times this size. Their keys must also fit in store.memory_bytes. \
+                  The default is at most a quarter of the volume.",
             kind: bytes(ByteSize::mib(1), ByteSize::gib(1 << 20)),
             with: default("4GiB"),
             field evictable_bytes: ByteSize,
         },
         "store.memory_bytes" {
-            doc: "The store's memory budget. The default follows the machine's memory, like those of the other budgets named here. Up to \
-                  72MiB, but at most three eighths, holds recent writes and database pages. Up to three quarters of the rest hold the keys \
-                  of evictable namespaces, at about 70 bytes plus the key each. What remains caches values (a 100-byte value takes about \
-                  170 bytes). The process uses up to 300MiB in addition to this budget, strong.memory_bytes, strong.copies_bytes, \
-                  copies.bytes and bodies in flight. That overhead is 100MiB when idle. Its peak is a third lower with \
-                  `MIMALLOC_PURGE_DELAY=10` in the environment, which the files in deploy/ set.",
+            doc: "The upper bound of the store's memory. Up to 72MiB, but at most three eighths, holds recent writes and database pages. \
+                  Up to three quarters of the rest hold the keys of evictable namespaces, at about 70 bytes plus the key each. What \
+                  remains caches values (a 100-byte value takes about 170 bytes), as far as the daemon has memory to spare. The default \
+                  grows to a sixteenth of the machine's memory, up to 1GiB.",
             kind: bytes(ByteSize::mib(1), ByteSize::gib(1 << 20)),
             with: default("256MiB"),
             field memory_bytes: ByteSize,

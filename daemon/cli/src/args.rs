@@ -75,8 +75,15 @@ pub(crate) enum CliCommand {
     /// Create or revoke the token that lets machines join.
     #[command(subcommand)]
     JoinToken(super::setup::JoinTokenCommand),
+    /// List or revoke the tokens that only one machine accepts.
+    #[command(subcommand)]
+    MachineToken(super::setup::MachineTokenCommand),
     /// Run one daemon.
     Serve(ServeArgs),
+    /// Replace this machine's daemon without closing its ports.
+    ///
+    /// If the new process fails, the old one goes on.
+    Restart(super::supervisor::RestartArgs),
     /// Cache a site with one command, without a cluster.
     Proxy(ProxyArgs),
     /// Explain whether a URL is cached, why, and what to change.
@@ -273,8 +280,7 @@ pub(crate) struct ServeArgs {
     /// Replace the daemon that runs in the same data directory without closing its ports. That daemon must have this flag too.
     #[arg(long)]
     pub(crate) take_over: bool,
-    /// Run the daemon as a child with --take-over. On SIGINT, exit and leave it running for the next start to replace. The systemd unit
-    /// restarts this way.
+    /// Run the daemon as a child of a supervisor, which replaces it on `isochrone restart`. The systemd unit does this.
     #[arg(long)]
     pub(crate) supervise: bool,
     /// How long a daemon that was replaced may take to finish its downloads, event streams and WebSockets.

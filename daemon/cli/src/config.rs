@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use isochrone_config::{CLUSTER, ClusterSpec, NodeSettings, Problems};
-use isochrone_server::process::memory_limit::memory_limit_bytes;
+use isochrone_server::process::load_settings;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -26,8 +26,7 @@ pub(crate) fn config(command: &ConfigCommand, format: OutputFormat) -> Result<()
             {
                 return super::sites::show_origins(&ClusterSpec::read(path).map_err(|problems| invalid(&problems))?.0, format);
             }
-            let loaded = NodeSettings::load_for_machine(config.as_deref(), environment(), settings, memory_limit_bytes())
-                .map_err(|problems| invalid(&problems))?;
+            let loaded = load_settings(config.as_deref(), environment(), settings).map_err(|problems| invalid(&problems))?;
             let effective = loaded.effective();
             show(format, &effective.to_json(), |_| effective.to_string())?;
             Ok(())

@@ -8,8 +8,8 @@ use super::args::CommandLine;
 
 /// Each heading with its commands. Every visible command must appear exactly once.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Run", &["dev", "proxy", "serve"]),
-    ("Set up a cluster", &["init", "join", "join-token", "certs", "config", "apply"]),
+    ("Run", &["dev", "proxy", "serve", "restart"]),
+    ("Set up a cluster", &["init", "join", "join-token", "machine-token", "certs", "config", "apply"]),
     ("HTTP cache", &["why", "tail", "purge", "warm", "sign", "acme"]),
     ("Keys and locks", &["get", "put", "del", "incr", "watch", "lock"]),
     ("Back up and transfer data", &["backup", "restore", "import", "export", "sync"]),
@@ -53,7 +53,7 @@ mod tests {
     #[test]
     fn the_help_has_groups_options_and_exit_codes() {
         let help = command().render_help().to_string();
-        for part in ["Usage: isochrone", "HTTP cache:\n  why          Explain", "--output", "Exit codes:"] {
+        for part in ["Usage: isochrone", "HTTP cache:\n  why            Explain", "--output", "Exit codes:"] {
             assert!(help.contains(part), "{part}: {help}");
         }
     }
@@ -63,7 +63,7 @@ mod tests {
     fn every_summary_fits_in_80_columns() {
         for sub in CommandLine::command().get_subcommands().filter(|sub| !sub.is_hide_set()) {
             let about = sub.get_about().expect("a summary").to_string();
-            assert!("  completions  ".len() + about.len() <= 80, "{about}");
+            assert!("  machine-token  ".len() + about.len() <= 80, "{about}");
         }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! argv -> args -> serve ............ the daemon itself, in this process
+//!              -> restart .......... the supervisor of a running daemon
 //!              -> proxy ............ a daemon in front of one site, with no configuration file
 //!              -> init join ........ write a new machine's files, then start its service
 //!              -> dev .............. one child process per region
@@ -89,11 +90,14 @@ fn run(command: CliCommand, format: OutputFormat) -> Result<ExitCode, CommandFai
             lock::watchdog_main();
             Ok(())
         }
-        CliCommand::Serve(args) if args.supervise && !supervisor::is_child() => return supervisor::run(),
+        CliCommand::Serve(args) if args.supervise && !supervisor::is_child() => return supervisor::run(args.linger),
+        CliCommand::Serve(args) if args.supervise => serve::serve(args).inspect_err(supervisor::report_failure),
         CliCommand::Serve(args) => serve::serve(args),
+        CliCommand::Restart(args) => supervisor::restart(&args, format),
         CliCommand::Init(args) => wait(setup::init(&args, format)),
         CliCommand::Join(args) => wait(setup::join(&args, format)),
         CliCommand::JoinToken(command) => wait(setup::join_token(&command, format)),
+        CliCommand::MachineToken(command) => wait(setup::machine_token(&command, format)),
         CliCommand::Proxy(args) => sites::proxy(&args, format),
         CliCommand::Why(args) => wait(sites::why(&args, format)),
         CliCommand::Tail(args) => wait(sites::tail(&args, format)),

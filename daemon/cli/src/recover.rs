@@ -9,11 +9,10 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, IsTerminal};
 use std::path::{Path, PathBuf};
 
-use isochrone_config::NodeSettings;
 use isochrone_council::{ClusterState, Recovery, follow};
 use isochrone_gossip::PeerIdentity;
 use isochrone_ident::NodeId;
-use isochrone_server::process::memory_limit::memory_limit_bytes;
+use isochrone_server::process::load_settings;
 use redb::Database;
 use serde_json::{Value, json};
 
@@ -33,8 +32,7 @@ struct StoppedDaemon {
 
 impl StoppedDaemon {
     fn of(args: &RecoverArgs) -> Result<Self, CommandFailure> {
-        let loaded = NodeSettings::load_for_machine(Some(&args.config), environment(), &args.settings, memory_limit_bytes())
-            .map_err(|problems| invalid(&problems))?;
+        let loaded = load_settings(Some(&args.config), environment(), &args.settings).map_err(|problems| invalid(&problems))?;
         let settings = loaded.settings;
         let files = settings.peer.identity().ok_or_else(|| {
             CommandFailure::failed("cannot determine the daemon's identity", "peer.ca, peer.cert and peer.key are not set")

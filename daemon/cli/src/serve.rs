@@ -3,13 +3,14 @@
 use std::fs::Permissions;
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
-use isochrone_config::NodeSettings;
 use isochrone_node::StartsOver;
-use isochrone_server::process::RunOptions;
 use isochrone_server::process::memory_limit::memory_limit_bytes;
+use isochrone_server::process::{RunOptions, load_settings};
 use rustix::fs::Mode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
 
@@ -37,7 +38,7 @@ pub(crate) fn serve(args: ServeArgs) -> Result<(), CommandFailure> {
     }
     let config = args.config;
     ensure_exists(&config)?;
-    let load = move || NodeSettings::load_for_machine(Some(&config), environment(), &flags, memory_limit_bytes());
+    let load = move || load_settings(Some(&config), environment(), &flags);
     let loaded = load().map_err(|problems| invalid(&problems))?;
     restrict_store_permissions(&loaded.settings.node.data_dir);
     if args.exit_with_stdin {
@@ -45,7 +46,10 @@ pub(crate) fn serve(args: ServeArgs) -> Result<(), CommandFailure> {
     } else if args.supervise {
         std::thread::spawn(supervisor::follow);
     }
-    let options = RunOptions { startup: None, linger: (args.take_over || args.supervise).then_some(args.linger) };
+    let mut options = RunOptions { linger: (args.take_over || args.supervise).then_some(args.linger), ..RunOptions::default() };
+    if args.supervise {
+        options.on_serving = Some(Box::new(supervisor::report_serving));
+    }
     isochrone_server::process::run(loaded, Box::new(load), options).map_err(|error| match error.downcast_ref::<StartsOver>() {
         Some(starts_over) => CommandFailure::new(
             ExitReason::StartsOver,
@@ -68,10 +72,25 @@ fn exit_when_stdin_closes() {
 
 /// Sets process-wide options. Call it before anything else.
 pub(super) fn prepare_process() {
+    return_freed_memory_promptly();
     disable_huge_pages();
     raise_open_files();
     // Only the daemon's user and group may read stored data.
     umask(Mode::RWXO | Mode::WGRP);
+}
+
+/// By default the allocator keeps freed memory for a second, which is up to 100 MiB under load. It reads its options from the environment
+/// when the program is loaded, so under a small limit the program is executed again.
+fn return_freed_memory_promptly() {
+    const VARIABLE: &str = "MIMALLOC_PURGE_DELAY";
+    const SMALL_BYTES: u64 = 2 << 30;
+    if std::env::var_os(VARIABLE).is_some() || memory_limit_bytes() > SMALL_BYTES {
+        return;
+    }
+    let Ok(program) = std::env::current_exe() else { return };
+    let mut arguments = std::env::args_os();
+    let error = Command::new(program).arg0(arguments.next().unwrap_or_default()).args(arguments).env(VARIABLE, "10").exec();
+    tell(&format!("cannot set {VARIABLE}=10, so the daemon may exceed its memory limit: {error}"));
 }
 
 /// Raises the soft limit on open files, often 1,024, to the hard limit. Every client connection takes a descriptor.

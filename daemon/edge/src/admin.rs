@@ -117,6 +117,8 @@ enum AdminTarget {
     Leave,
     Lifecycle,
     JoinToken,
+    MachineTokens,
+    MachineToken,
     Enroll,
     PrepareJoin,
     Emulation,
@@ -167,6 +169,8 @@ static ROUTES: &[AdminRoute] = &[
     AdminRoute(AdminTarget::Lifecycle, "admin_departures", "/v1/admin/departures/", true, lifecycle::METHODS),
     AdminRoute(AdminTarget::Lifecycle, "admin_renewal", "/v1/admin/renewal", false, lifecycle::METHODS),
     AdminRoute(AdminTarget::JoinToken, "admin_join_token", "/v1/admin/join-token", false, &[Method::PUT, Method::DELETE]),
+    AdminRoute(AdminTarget::MachineTokens, "admin_machine_tokens", "/v1/admin/machine-tokens", false, GET),
+    AdminRoute(AdminTarget::MachineToken, "admin_machine_tokens", "/v1/admin/machine-tokens/", true, &[Method::DELETE]),
     AdminRoute(AdminTarget::Enroll, "join", "/v1/join", false, POST),
     AdminRoute(AdminTarget::PrepareJoin, "join", "/v1/join/prepare", false, POST),
     AdminRoute(AdminTarget::Replication, "admin_replication", "/v1/admin/replication", false, GET),
@@ -334,6 +338,7 @@ impl Admin {
             AdminTarget::Page => Ok(self.page()),
             AdminTarget::Metrics => {
                 crate::namespaces::update_metrics(&operator.namespaces());
+                crate::meter::record_health(operator.health());
                 Ok(whole("text/plain; version=0.0.4; charset=utf-8", Bytes::from((self.0.metrics)())))
             }
             AdminTarget::Live => Ok(self.live()),
@@ -366,6 +371,7 @@ impl Admin {
             AdminTarget::Strong => json(&operator.strong()?.with_concerns()),
             AdminTarget::Namespaces => json(&serde_json::json!({ "namespaces": operator.namespaces() })),
             AdminTarget::Backup => Err(ApiProblem::method_not_allowed("POST")),
+            AdminTarget::MachineTokens => json(&self.0.survey.survey()?.machine_tokens().await),
             AdminTarget::Certificates => self.certificate_report().await,
             AdminTarget::Sites => {
                 // With thousands of sites this takes long enough to fail a health check on the same thread.
@@ -415,7 +421,8 @@ impl Admin {
             AdminTarget::Repair => self.repair(parts, body, identity).await,
             AdminTarget::Tail => self.tail(parts, body, identity).await,
             AdminTarget::JoinToken => self.join_token(parts, body).await,
-            AdminTarget::PrepareJoin => self.prepare_join(parts, body).await,
+            AdminTarget::MachineToken => self.revoke_machine_token(tail).await,
+            AdminTarget::PrepareJoin => self.prepare_join(parts, body, audit).await,
             AdminTarget::Enroll => self.enroll(parts, body, audit).await,
             AdminTarget::Why => {
                 let sites = self.sites()?;

@@ -1,11 +1,12 @@
-//! The memory budget that all request bodies share. A reservation succeeds or fails immediately, and never waits.
+//! The memory budget that all request bodies share. A reservation succeeds or fails immediately, and never waits. It borrows from
+//! the process's account.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use isochrone_ident::lock;
+use isochrone_ident::{MemoryAccount, lock};
 use isochrone_listener::auth::ClientIdentity;
 use isochrone_listener::meter::refused;
 
@@ -66,6 +67,14 @@ impl BodyBudget {
     /// Reserves another `bytes` for a holder whose total then is `all`.
     fn take(&self, bytes: u64, all: u64) -> Result<(), ApiProblem> {
         let BudgetAccount { bytes_max, left, .. } = &*self.all;
+        let account = MemoryAccount::of_process();
+        let held = bytes_max - left.load(Ordering::Relaxed);
+        // The only holder must be able to complete.
+        let is_only_holder = account.borrowed_bytes() + bytes <= all + SMALL_BYTES;
+        let is_granted = if all <= SMALL_BYTES || is_only_holder { account.can_lend_small(bytes) } else { account.can_lend(bytes, held) };
+        if !is_granted {
+            return Err(too_busy(account.buffer_bytes_max().min(*bytes_max)));
+        }
         let (reserve, held_to_free) =
             if all <= SMALL_BYTES { (0, SMALL_HELD_TO_FREE_RATIO) } else { (bytes_max / SMALL_SHARE, HELD_TO_FREE_RATIO) };
         let of_token = self.own.as_ref().map_or(0, |own| own.fetch_add(bytes, Ordering::Relaxed) + bytes);
@@ -115,6 +124,7 @@ impl HeldBytes {
         } else {
             self.budget.release(self.bytes - bytes);
         }
+        MemoryAccount::of_process().record(self.bytes, bytes);
         self.bytes = bytes;
         Ok(())
     }
@@ -123,6 +133,7 @@ impl HeldBytes {
 impl Drop for HeldBytes {
     fn drop(&mut self) {
         self.budget.release(self.bytes);
+        MemoryAccount::of_process().record(self.bytes, 0);
     }
 }
 

@@ -16,6 +16,7 @@ const STATUSES: [u16; 31] = [
 
 /// Describes this crate's metrics. Call it once, after the recorder is installed.
 pub fn describe() {
+    metrics::describe_gauge!(HEALTH_LEVEL, "What `isochrone status` reports: 0 if all is well, 1 for a warning, 2 for a problem");
     crate::namespaces::describe();
     describe_counter!("isochrone_http_requests_total", "Requests served, by route, method and status");
     describe_histogram!(
@@ -41,6 +42,17 @@ pub fn describe() {
     describe_gauge!("isochrone_http_file_bytes", Unit::Bytes, "Bytes of large values cached in files for sendfile");
     describe_counter!("isochrone_http_tls_handshake_errors_total", "TLS handshakes that failed, by listener");
     describe_counter!("isochrone_http_tls_reloads_total", "Reloads of the listener's certificate, by result");
+}
+
+const HEALTH_LEVEL: &str = "isochrone_health_level";
+
+pub(crate) fn record_health(health: Option<crate::HealthSummary>) {
+    let level: u8 = match health.map(|health| health.level) {
+        None | Some(crate::HealthLevel::Good) => 0,
+        Some(crate::HealthLevel::Warn) => 1,
+        Some(crate::HealthLevel::Bad) => 2,
+    };
+    metrics::gauge!(HEALTH_LEVEL).set(level);
 }
 
 /// Counts of requests, by route, method and status.

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use futures_util::future::BoxFuture;
 use http::header::CACHE_CONTROL;
 use http::{HeaderValue, Response};
+use isochrone_ident::NodeId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -69,6 +70,16 @@ pub trait ClusterSurvey: Send + Sync + 'static {
     /// Serves `POST /v1/join/prepare`, whose body has the join token's secret. The default refuses.
     fn prepare_join<'a>(&'a self, _body: &'a [u8]) -> BoxFuture<'a, Result<Value, crate::EnrollError>> {
         Box::pin(std::future::ready(Err(crate::OperatorRefusal::NotBuilt("joining with a token".to_owned()).into())))
+    }
+
+    /// Serves `GET /v1/admin/machine-tokens`: the tokens in each member's node file. The default lists no machine.
+    fn machine_tokens(&self) -> BoxFuture<'_, Value> {
+        Box::pin(std::future::ready(json!({ "machines": [] })))
+    }
+
+    /// Makes a member stop accepting a token of its node file. The default refuses.
+    fn revoke_machine_token<'a>(&'a self, _node: NodeId, _name: &'a str) -> BoxFuture<'a, Result<(), crate::OperatorRefusal>> {
+        Box::pin(std::future::ready(Err(crate::OperatorRefusal::NotBuilt("revoking a machine's token".to_owned()))))
     }
 }
 

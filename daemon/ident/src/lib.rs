@@ -15,6 +15,7 @@ mod backoff;
 mod cache_databases;
 mod key;
 mod kind;
+mod memory_account;
 mod mutex;
 mod names;
 mod node;
@@ -24,6 +25,8 @@ pub use backoff::Backoff;
 pub use cache_databases::{CACHE, cache_databases, is_cache_database};
 pub use key::Key;
 pub use kind::{InvalidKind, Kind};
+#[doc(hidden)]
+pub use memory_account::MemoryAccount;
 pub use mutex::lock;
 pub use names::{ClusterName, InvalidName, Namespace, Region, Zone};
 pub use node::{Epoch, Incarnation, InvalidId, InvalidSlot, NodeId, SLOTS, Slot, StoreId};

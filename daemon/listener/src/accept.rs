@@ -20,6 +20,8 @@ use crate::thread_load::{ThreadAssignment, ThreadLoads};
 
 /// The pause after an accept that failed for lack of descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// The delay for each new connection while the process is close to its memory limit.
+const EXHAUSTED_PAUSE: Duration = Duration::from_millis(20);
 
 /// While draining, the accept queue is considered empty after this long without a connection.
 const DRAIN_ACCEPT_TIMEOUT: Duration = Duration::from_millis(5);
@@ -243,6 +245,10 @@ impl<S: ConnectionServer> TcpAcceptor<S> {
         let descriptors_left = |stream: &TcpStream| {
             self.shared.descriptors_max.map_or(DescriptorsLeft::ToServe, |limit| descriptors::estimate_remaining(stream, limit))
         };
+        // Each connection takes memory, so new ones wait in the kernel's queue while there is hardly any.
+        if isochrone_ident::MemoryAccount::of_process().is_exhausted() {
+            sleep(EXHAUSTED_PAUSE).await;
+        }
         match accepted {
             Ok((stream, peer)) => match self.admit(descriptors_left(&stream)) {
                 Some(counted) => self.dispatch(stream, peer, counted, connections),

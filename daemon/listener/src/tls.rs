@@ -57,6 +57,16 @@ impl Tls {
         self.store.reload_if_changed().map_or(Ok(false), |errors| self.activate(errors).map(|()| true))
     }
 
+    /// Like [`Tls::follow`], for these files from now on.
+    ///
+    /// # Errors
+    /// As [`Tls::follow`].
+    #[doc(hidden)]
+    pub fn follow_files(&self, certificate: PathBuf, key: PathBuf) -> Result<bool, TlsError> {
+        self.store.set_sources(vec![CertificateSource::Pair { certificate, key }]);
+        self.follow()
+    }
+
     fn activate(&self, mut errors: Vec<TlsError>) -> Result<(), TlsError> {
         errors.pop().map_or(Ok(()), Err)?;
         self.config.store(Arc::new(self.store.config()));

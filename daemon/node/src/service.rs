@@ -81,6 +81,13 @@ impl Service for PeerRouter {
             let (components, from) = (self.components(), from.clone());
             return Box::pin(async move { crate::admin::lifecycle::renewal(&components?.membership).answer(&from, &body).await });
         }
+        if service == wire::RENEW_HTTPS {
+            let components = self.components();
+            let from = from.clone();
+            return Box::pin(
+                async move { crate::admin::lifecycle::renewal(&components?.membership).serve_https_renewal(&from, &body).await },
+            );
+        }
         let (components, from) = (self.components(), from.node);
         Box::pin(async move {
             let components = components?;
@@ -151,6 +158,10 @@ impl Service for PeerRouter {
             // Dropping the channel notifies the peer, which retries later.
             _ => drop(channel),
         }
+    }
+
+    fn is_lasting(&self, service: ServiceId) -> bool {
+        service == wire::CACHES
     }
 }
 

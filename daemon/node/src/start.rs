@@ -48,9 +48,6 @@ use crate::membership::start_over::StartsOver;
 use crate::upgrade::FormatGate;
 use crate::upkeep;
 
-/// Long enough for the mesh to send its farewell and close its connections.
-const LEAVE_NOTICE: std::time::Duration = std::time::Duration::from_millis(30);
-
 /// Everything that is needed to start a node.
 pub struct NodeParts {
     /// The node's identity, which must match its certificate.
@@ -224,14 +221,14 @@ impl Node {
     }
 
     /// Stops the node after [`Self::prepare_release`], in a process that keeps running. It serves nothing afterwards (M13). Unlike
-    /// [`Self::stop`], it does not wait for its peers.
+    /// [`Self::stop`], it does not wait for its peers, and the proxy's downloads through other daemons continue.
     #[doc(hidden)]
     pub async fn release(&self) {
         let NodeComponents { local, writes, strong_path, store, .. } = &*self.components;
         local.set_out_of_cluster();
         local.stop.send_replace(true);
         local.council.shutdown().await;
-        let _ = tokio::time::timeout(LEAVE_NOTICE, local.mesh.leave()).await;
+        local.mesh.leave_for_successor().await;
         writes.actors.close(store).await;
         tokio::join!(biased; strong_path.strong.close(), store.clone().close());
     }
@@ -349,6 +346,7 @@ fn spawn_tasks(components: &Arc<NodeComponents>, admission: &Arc<PeerAdmission>,
     components.local.spawn(split_brain::watch(Arc::clone(&components.local)));
     components.local.spawn(rollback::report_progress(Arc::clone(&components.membership)));
     components.local.spawn(rollback::retire_rolled_back(Arc::clone(&components.membership)));
+    components.local.spawn(rollback::watch_refusal_as_clone(Arc::clone(&components.membership)));
     components.local.spawn(bootstrap::warn_without_seeds(Arc::clone(&components.local)));
     components.local.spawn(upkeep::watermarks(Arc::clone(&components.upkeep)));
     components.local.spawn(Arc::clone(&components.watermark_exchange).run());
@@ -361,6 +359,7 @@ fn spawn_tasks(components: &Arc<NodeComponents>, admission: &Arc<PeerAdmission>,
     components.local.spawn(Arc::clone(&components.redis).report_subscriptions());
     components.local.spawn(Arc::clone(&components.anti_entropy.revalidation).run());
     components.local.spawn(upkeep::sweep(Arc::clone(&components.upkeep)));
+    components.local.spawn(upkeep::free_flushed_keys(Arc::clone(&components.upkeep)));
     components.local.spawn(Arc::clone(&components.operator.eraser).run());
     components.local.spawn(copies::follow_all(Arc::clone(&components.reads)));
     components.local.spawn(slot_fetcher::fetch_gained_slots(Arc::clone(&components.slot_fetcher)));

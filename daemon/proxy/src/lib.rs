@@ -55,7 +55,7 @@ pub use service_client::ServiceClient;
 /// Plumbing for the daemon. Unsupported.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::pipeline::{CacheHandover, DaemonHealth, report_daemon_health, take_over_cache};
+    pub use crate::pipeline::{CacheHandover, DaemonHealth, LAST_REQUEST_WAIT, report_daemon_health, take_over_cache};
 }
 
 /// Describes this crate's metrics to the installed recorder.

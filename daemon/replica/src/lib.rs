@@ -76,7 +76,7 @@ pub use watch::{BadCursor, ChangePage, ChangePosition, ChangeRecord, Coverage, C
 #[doc(hidden)]
 pub mod internal {
     pub use crate::object::changes::ObjectChanges;
-    pub use crate::object::deletion::{Received, delete, is_removal, sets_deadline};
+    pub use crate::object::deletion::{Received, delete, is_removal, reduced_for_delete, sets_deadline};
     pub use crate::object::edit::edit;
     pub use crate::object::loss::{
         Loss, announcement, disown, disownable_through, oldest_write, stub, stub_of, stub_through, without_contents, without_lives_through,

@@ -9,7 +9,7 @@ use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use isochrone_command::internal::{MemoryBudget, UNCHARGED_BYTES};
@@ -115,19 +115,33 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
     async fn run(&mut self, mut phase: watch::Receiver<Phase>) -> io::Result<()> {
         let mut draining = pin!(async move { phase.wait_for(|phase| *phase != Phase::Serving).await.map(drop) });
         let mut is_draining = false;
+        let mut has_run_command = false;
+        let service = Arc::clone(&self.service);
+        let mut closing = pin!(async { service.is_closing.subscribe().wait_for(|is_closing| *is_closing).await.map(drop) });
         loop {
-            let is_between_requests = self.input.pending().is_empty() && self.session.client.transaction.is_none();
+            if is_draining && *service.is_closing.borrow() {
+                self.session.client.must_close = true;
+                return self.close().await;
+            }
+            // A client that has just connected may not retry its first command, which is on its way.
+            let is_command_expected = is_draining && !has_run_command && service.is_handing_over.load(Ordering::Relaxed);
+            let is_between_requests = self.input.pending().is_empty() && self.session.client.transaction.is_none() && !is_command_expected;
             let is_blocked = self.session.client.blocked.is_some();
             if (self.has_ended && (self.needs_input || is_blocked)) || (is_draining && (is_between_requests || is_blocked)) {
                 return self.close().await;
             }
             let ready = poll_fn(|context| {
                 let transferred = self.poll_transfer(context);
-                if transferred.is_pending() && !is_draining && draining.as_mut().poll(context).is_ready() {
-                    is_draining = true;
-                    return Poll::Ready(Ok(Readiness::default()));
+                if transferred.is_ready() {
+                    return transferred;
                 }
-                transferred
+                if is_draining {
+                    drop(ready!(closing.as_mut().poll(context)));
+                } else {
+                    drop(ready!(draining.as_mut().poll(context)));
+                }
+                is_draining = true;
+                Poll::Ready(Ok(Readiness::default()))
             });
             let ready = ready.await?;
             if ready.can_process {
@@ -136,6 +150,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
                 self.input.consume(progress.consumed, &self.service.memory);
                 self.needs_input = progress.needs_input;
                 if progress.consumed > 0 {
+                    has_run_command = true;
                     self.memory.record_request();
                 }
                 self.charge_buffers();
@@ -223,7 +238,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         if is_flushed && self.input.pending().is_empty() {
             self.memory.record_request();
         }
-        std::task::ready!(mailbox.poll_ready(context, is_flushed));
+        ready!(mailbox.poll_ready(context, is_flushed));
         let bytes = mailbox.next_bytes();
         if bytes > UNCHARGED_BYTES { self.memory.poll_room(context, bytes, true) } else { Poll::Ready(()) }
     }

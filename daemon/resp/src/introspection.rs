@@ -61,7 +61,7 @@ fn config_get(client: &Client, patterns: &[&[u8]]) -> Reply {
         ("maxmemory-clients", client.service.memory.bytes_max().to_string()),
         ("maxmemory-policy", eviction_policy(client).to_owned()),
         ("notify-keyspace-events", EVENT_FLAGS.to_owned()),
-        ("proto-max-bulk-len", Limits::default().request_bytes.to_string()),
+        ("proto-max-bulk-len", isochrone_command::internal::MemoryBudget::request_bytes_max(Limits::default().request_bytes).to_string()),
         ("save", String::new()),
         ("slowlog-log-slower-than", client.service.slow_log.threshold_micros.load(Ordering::Relaxed).to_string()),
         ("slowlog-max-len", crate::slowlog::ENTRIES_MAX.to_string()),

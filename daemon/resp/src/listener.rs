@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +15,7 @@ use isochrone_listener::tls::Tls;
 use isochrone_listener::tls::greet;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
+use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use crate::connection;
@@ -21,9 +23,13 @@ use crate::service::RedisService;
 use crate::session::Session;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const LAST_COMMAND_WAIT: Duration = Duration::from_secs(2);
 
 /// Accepts Redis clients. Dropping it closes all connections.
-pub struct RedisListener(Listener);
+pub struct RedisListener {
+    listener: Listener,
+    service: Arc<RedisService>,
+}
 
 impl RedisListener {
     /// Binds `address`, and starts `threads` threads.
@@ -39,19 +45,31 @@ impl RedisListener {
     /// # Errors
     /// [`ListenError`]. Nothing is left open.
     pub fn start_on(sockets: Sockets, tls: Option<Arc<Tls>>, service: Arc<RedisService>) -> Result<Self, ListenError> {
-        let server = RespServer { service, tls, meter: ConnectionMeter::of("redis") };
-        Listener::start("redis", sockets, server).map(Self)
+        let server = RespServer { service: Arc::clone(&service), tls, meter: ConnectionMeter::of("redis") };
+        Ok(Self { listener: Listener::start("redis", sockets, server)?, service })
     }
 
     /// The address, with the port that was chosen.
     #[must_use]
     pub const fn address(&self) -> SocketAddr {
-        self.0.address()
+        self.listener.address()
     }
 
     /// Stops accepting, and completes the commands and transactions that have begun. Connections that are open after `within` are closed.
     pub async fn drain(self, within: Duration) -> Drained {
-        self.0.drain(within).await
+        self.listener.drain(within).await
+    }
+
+    /// Like [`Self::drain`], but a command that is running after `within` gets two more seconds to finish and to send its reply. The node may
+    /// stop afterwards without any client getting an error.
+    #[doc(hidden)]
+    pub async fn drain_to_command_boundary(mut self, within: Duration) -> Drained {
+        self.service.is_handing_over.store(true, Ordering::Relaxed);
+        if let Ok(drained) = timeout(within, self.listener.drain_connections(within + LAST_COMMAND_WAIT)).await {
+            return drained;
+        }
+        self.service.is_closing.send_replace(true);
+        self.listener.drain(LAST_COMMAND_WAIT).await
     }
 }
 

@@ -1,14 +1,14 @@
 //! What all connections share.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use isochrone_command::internal::{MemoryBudget, RefusedCommands};
 use isochrone_command::{RedisBackend, RedisDatabase};
 use isochrone_ident::{Namespace, lock};
 use isochrone_listener::auth::Auth;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
 use crate::clients::ClientRecord;
@@ -45,6 +45,10 @@ pub struct RedisService {
     pub(crate) started: Instant,
     pub(crate) default_databases: DefaultDatabases,
     pub(crate) opened: AtomicU64,
+    /// Whether the listener drains for a restart. `is_closing` then follows soon.
+    pub(crate) is_handing_over: AtomicBool,
+    /// Once this is set, every connection closes after the command that it is running.
+    pub(crate) is_closing: watch::Sender<bool>,
     pub(crate) memory: Arc<MemoryBudget>,
     /// See [`ConnectionMemory`](crate::connection_memory::ConnectionMemory).
     pub(crate) overdrafts: Arc<Semaphore>,
@@ -70,6 +74,8 @@ impl RedisService {
             meters: ListenerMeters::new(),
             started: Instant::now(),
             opened: AtomicU64::new(0),
+            is_handing_over: AtomicBool::new(false),
+            is_closing: watch::Sender::default(),
             overdrafts: Arc::new(Semaphore::new(1)),
             slow_log: SlowLog::default(),
             clients: Mutex::default(),

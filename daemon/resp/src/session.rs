@@ -2,10 +2,11 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone_command::internal::MemoryCharge;
+use isochrone_command::internal::{MemoryBudget, MemoryCharge};
 use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, Refusal};
 use isochrone_ident::{Key, Namespace, lock};
 use isochrone_listener::auth::{Credential, Right};
@@ -144,7 +145,7 @@ impl Session {
         client.refresh();
         client.clock = Instant::now();
         let mut limits = Limits::default();
-        let request_bytes = limits.request_bytes;
+        let request_bytes = MemoryBudget::request_bytes_max(limits.request_bytes);
         let output_max = output.len() + OUTPUT_STEP_BYTES;
         let mut consumed = 0;
         let mut prefetched = 0;
@@ -182,6 +183,7 @@ impl Session {
                 if client.blocked.is_some() {
                     break;
                 }
+                client.must_close |= client.service.is_handing_over.load(Ordering::Relaxed) && *client.service.is_closing.borrow();
             }
             consumed += request.length;
         }

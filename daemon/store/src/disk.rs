@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use redb::{BackendError, DatabaseError, StorageBackend, StorageError};
 
+use crate::volume::VolumeSpace;
 use crate::{OpenError, SimDisk};
 
 /// Where a store keeps its data.
@@ -47,6 +48,14 @@ impl Medium {
     /// daemons restart often and scan every page of the log each time.
     pub(crate) const fn bytes_for_log(&self, disk_bytes: u64) -> u64 {
         if matches!(self, Self::File(_)) { disk_bytes } else { 0 }
+    }
+
+    pub(crate) fn space(&self) -> VolumeSpace {
+        let space = match self {
+            Self::File(path) => VolumeSpace::at(path),
+            Self::Simulated(disk) => disk.space(),
+        };
+        space.unwrap_or(VolumeSpace::UNLIMITED)
     }
 
     /// Returns the sync latency to add to the driver's. It is nonzero only for a simulated disk that was slowed down.

@@ -13,6 +13,7 @@ use crate::eventual::job::CommitJob;
 use crate::eventual::losses::LOSSES;
 use crate::eventual::memory::BorrowedName;
 use crate::eventual::parts;
+pub use crate::volume::{VolumeSpace, open_preallocated};
 use crate::{Observer, Page, Placed, ReadError, Store, WriteError, WriteSet};
 
 /// A page ends once its keys have this size. Only long keys reach it before the page's limit on their number.
@@ -36,6 +37,12 @@ pub trait ReplicaStore {
 
     /// Empties the memory tiers of a store that is closed.
     fn free_memory(&self);
+
+    /// The memory of the values that could be read from disk again, or written there.
+    fn value_memory_bytes(&self) -> u64;
+
+    /// Limits that memory further than the store's budget does. Keys are not affected.
+    fn limit_value_memory(&self, bytes: u64);
 
     /// Like [`Store::get`], but it does not count as a use of the key.
     fn peek(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<Option<Record>, ReadError>;
@@ -103,6 +110,12 @@ pub trait ReplicaStore {
 
     /// The share of the durable budget that is in use.
     fn durable_usage(&self) -> f64;
+
+    /// The space on the store's volume, if it is known.
+    fn volume(&self) -> Option<VolumeSpace>;
+
+    /// Makes the next commit delete the oldest cache file.
+    fn give_up_disk_space(&self);
 }
 
 impl ReplicaStore for Store {
@@ -114,6 +127,14 @@ impl ReplicaStore for Store {
     fn free_memory(&self) {
         self.shared.cache.clear_index();
         self.shared.memory.lend(u64::MAX);
+    }
+
+    fn value_memory_bytes(&self) -> u64 {
+        self.shared.memory.bytes() + self.shared.cache.usage().dirty_bytes
+    }
+
+    fn limit_value_memory(&self, bytes: u64) {
+        self.shared.memory.limit_values(bytes, self.shared.cache.usage().resident_bytes());
     }
 
     fn peek(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<Option<Record>, ReadError> {
@@ -210,6 +231,14 @@ impl ReplicaStore for Store {
 
     fn durable_bytes_max(&self) -> u64 {
         self.durable_bytes_max
+    }
+
+    fn volume(&self) -> Option<VolumeSpace> {
+        Some(self.shared.medium.space()).filter(|space| *space != VolumeSpace::UNLIMITED)
+    }
+
+    fn give_up_disk_space(&self) {
+        self.shared.wants_disk_space.store(true, Ordering::Relaxed);
     }
 
     fn durable_usage(&self) -> f64 {

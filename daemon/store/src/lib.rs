@@ -40,8 +40,8 @@
 //! # Disk failures
 //! - **Power loss.** Writes acknowledged with `AtOnce` survive, and no write set is partly applied. Dirty values are lost. Their older
 //!   values do not reappear, except for writes within the last `sync_interval`. The next open replays the WAL.
-//! - **Full disk.** The batch fails with [`WriteError::Full`], and none of it is applied. Acknowledged writes are kept, and writes are
-//!   tried again after `full_retry`. Opening the store needs enough space to replay the WAL.
+//! - **Full disk.** New durable data fails with [`WriteError::Full`], once the cache has no file left to give up. The store opens, and
+//!   accepts deletes, facts and evictable values, because it has a reserve (`log/reserve.rs`). Nothing acknowledged is undone.
 //! - **Failed sync or write.** The store returns [`WriteError::Failed`], calls `on_fatal` and accepts no more writes, because the disk's
 //!   contents are unknown after a failed sync.
 //! - **Failed read.** The store returns [`ReadError::Disk`] and reopens the tables.
@@ -49,12 +49,13 @@
 //!   from an unfinished write.
 //! - **Corrupt record.** Reads of that key return [`ReadError::Corrupt`], and are counted. Other keys stay readable. The next write to the
 //!   key, from a client or a peer, replaces the record.
-//! - **Corrupt or missing cache file.** Its entries are misses, and count as losses (C1).
+//! - **Corrupt or missing cache file.** Its entries are misses, and count as losses (C1). A value that cannot be written to one stays in
+//!   memory until it is evicted.
 //! - **Corrupt table structure.** A row found under the wrong key is a corrupt record. Anti-entropy restores rows that went missing (E6).
 //!
 //! # On-disk format, version 2
 //! One file holds a header page (`log/layout.rs`), the two halves of the WAL (`log/wal.rs`, `eventual/frames.rs`), and the tables. Each
-//! half has 32 to 128 MiB and is sparse, so only the part that was written uses disk space.
+//! half has 32 to 128 MiB and is sparse, so only its start and the part that was written use disk space.
 //!
 //! | table | contents |
 //! |---|---|
@@ -71,7 +72,8 @@
 //! Values are *sealed*: a format byte, an xxh3 checksum seeded with the row key, and a postcard body. A file of any other version is
 //! rejected on open. Version 1 has no WAL.
 //!
-//! The cache files (`eventual/cache/block.rs`) are in a directory beside that file. It has the file's name followed by `-cache`.
+//! The cache files (`eventual/cache/block.rs`) are in a directory beside that file. It has the file's name followed by `-cache`. The
+//! reserve is a file with the extension `reserve`, and has no contents.
 //!
 //! # Simulation
 //! With [`Medium::Simulated`] and [`Driver::Task`], everything runs inline in one task and in virtual time. A [`SimDisk`] outlives the
@@ -96,6 +98,7 @@ mod log;
 mod options;
 mod sim_disk;
 mod strong;
+mod volume;
 
 pub use disk::Medium;
 pub use errors::{OpenError, ReadError, WriteError};

@@ -133,9 +133,9 @@ impl StoreOptions {
         self.memory_bytes_max.saturating_sub(2 * self.fresh_bytes_max() + self.page_cache_bytes() as u64).max(self.memory_bytes_max / 2)
     }
 
-    /// The size of its rows at which a WAL segment ends. Two segments can be in memory at once.
+    /// The size of its rows at which a WAL segment ends. Two segments can be in memory at once. Smaller batches make smaller segments.
     pub(crate) fn fresh_bytes_max(&self) -> u64 {
-        (self.memory_bytes_max / 8).min(FRESH_BYTES_MAX)
+        (self.memory_bytes_max / 8).min(FRESH_BYTES_MAX).min(self.batch_bytes_max.saturating_mul(2).max(1 << 20))
     }
 
     /// The size of redb's page cache. The lower bound leaves space for a commit. The OS also caches the file's pages.

@@ -9,6 +9,8 @@ use isochrone_ident::lock;
 use redb::{BackendError, StorageBackend};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::volume::VolumeSpace;
+
 /// The unit of atomic writes.
 const SECTOR_BYTES: u64 = 512;
 /// The unit in which the image is stored and space is counted, like a file system block.
@@ -30,6 +32,8 @@ struct DiskState {
     generation: u64,
     /// The capacity in bytes. `None` means unlimited.
     capacity: Option<u64>,
+    /// The size of the store's reserve.
+    reserved_bytes: u64,
     /// How many of the next syncs fail.
     failing_syncs: u32,
     /// The number of writes, resizes and syncs until the power fails. `None` means never.
@@ -109,6 +113,12 @@ impl SimDisk {
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
         self.lock().used_bytes()
+    }
+
+    /// `None` without a limit.
+    pub(crate) fn space(&self) -> Option<VolumeSpace> {
+        let disk = self.lock();
+        disk.capacity.map(|total_bytes| VolumeSpace { total_bytes, free_bytes: total_bytes.saturating_sub(disk.used_bytes()) })
     }
 
     /// The total length of the store's cache files.
@@ -199,13 +209,21 @@ impl DiskState {
             files: self.files.iter().map(|(number, file)| (*number, file.after_power_loss(seed ^ u64::from(*number) << 32))).collect(),
             generation: self.generation + 1,
             capacity: self.capacity,
+            reserved_bytes: self.reserved_bytes,
             sync_latency: self.sync_latency,
             ..Self::default()
         }
     }
 
     fn used_bytes(&self) -> u64 {
-        self.files.values().map(|file| file.visible.used_bytes()).sum()
+        self.reserved_bytes + self.files.values().map(|file| file.visible.used_bytes()).sum::<u64>()
+    }
+
+    fn check_capacity(&self, added_bytes: u64) -> io::Result<()> {
+        match self.capacity {
+            Some(capacity) if self.used_bytes() + added_bytes > capacity => Err(io::ErrorKind::StorageFull.into()),
+            _ => Ok(()),
+        }
     }
 
     fn file(&mut self, number: u32) -> io::Result<&mut SimFile> {
@@ -229,11 +247,8 @@ impl DiskState {
 
     fn write(&mut self, number: u32, offset: u64, data: &[u8]) -> io::Result<()> {
         self.count_operation()?;
-        if let Some(capacity) = self.capacity
-            && self.used_bytes() + self.file(number)?.visible.missing_bytes(offset, data.len() as u64) > capacity
-        {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
+        let missing_bytes = self.file(number)?.visible.missing_bytes(offset, data.len() as u64);
+        self.check_capacity(missing_bytes)?;
         self.written_bytes += data.len() as u64;
         let file = self.file(number)?;
         file.visible.write(offset, data);
@@ -332,6 +347,13 @@ impl DiskImage {
         (last - first + 1 - self.blocks.range(first..=last).count() as u64) * BLOCK_BYTES
     }
 
+    fn allocate(&mut self, offset: u64, len: u64) {
+        let zeros = Arc::new([0; BLOCK_BYTES as usize]);
+        for number in offset / BLOCK_BYTES..(offset + len).div_ceil(BLOCK_BYTES) {
+            self.blocks.entry(number).or_insert_with(|| Arc::clone(&zeros));
+        }
+    }
+
     fn set_len(&mut self, len: u64) {
         self.len = len;
         drop(self.blocks.split_off(&len.div_ceil(BLOCK_BYTES)));
@@ -392,6 +414,32 @@ impl SimDirectory {
             return Err(io::Error::other("the simulated disk lost its power"));
         }
         act(&mut disk)
+    }
+
+    pub(crate) fn reserved_bytes(&self) -> u64 {
+        self.disk.lock().reserved_bytes
+    }
+
+    pub(crate) fn reserve(&self, bytes: u64) -> io::Result<()> {
+        self.with(|disk| {
+            if bytes > disk.reserved_bytes {
+                disk.check_capacity(bytes - disk.reserved_bytes)?;
+            }
+            disk.reserved_bytes = bytes;
+            Ok(())
+        })
+    }
+
+    /// Allocates a range of the store's own file.
+    pub(crate) fn allocate(&self, offset: u64, len: u64) -> io::Result<()> {
+        self.with(|disk| {
+            let missing_bytes = disk.file(MAIN_FILE)?.visible.missing_bytes(offset, len);
+            disk.check_capacity(missing_bytes)?;
+            let file = disk.file(MAIN_FILE)?;
+            file.visible.allocate(offset, len);
+            file.synced.allocate(offset, len);
+            Ok(())
+        })
     }
 
     pub(crate) fn list(&self) -> io::Result<Vec<u32>> {

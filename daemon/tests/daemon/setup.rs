@@ -72,6 +72,11 @@ impl Machine {
         until_within(&what, Duration::from_secs(60), || self.read("log").contains(text));
     }
 
+    fn lifetime_days(&self, certificate: &str) -> i64 {
+        let (not_before, not_after) = isochrone_gossip::certs::validity(self.read(certificate).as_bytes()).expect("a certificate");
+        (not_after - not_before) / 86_400
+    }
+
     fn file_count(&self) -> usize {
         ["etc", "data"].iter().flat_map(|dir| fs::read_dir(self.path(dir))).flatten().count()
     }
@@ -133,6 +138,9 @@ fn m15_three_machines_form_a_cluster_with_one_command_each() {
         machine.start();
         machine.wait_for_log(": ready");
         machine.wait_for_log("the peer certificate was renewed");
+        assert!(machine.lifetime_days("etc/https.crt") <= 3, "what a join token gets lasts days");
+        machine.wait_for_log("the HTTPS certificate was renewed");
+        assert!((28..=29).contains(&machine.lifetime_days("data/renewed-https.pem")));
     }
     let members = success(&first.run("members"));
     assert!(nodes[0] != nodes[1] && nodes.iter().all(|node| members.contains(node)), "{members}");
@@ -249,4 +257,77 @@ fn join_needs_an_address_that_the_members_reach_and_copies_their_listeners() {
     let third = Machine::new();
     let joined = third.set_up(&format!("join {token} --region ap-northeast"));
     assert!(String::from_utf8_lossy(&joined.stderr).contains("the proxy is left off") && joined.status.success());
+}
+
+#[test]
+fn m15_a_machines_token_is_listed_and_stays_revoked() {
+    let (first, token) = first_machine();
+    let mut second = Machine::new();
+    let node = field(&second.set_up(&format!("join {token} --region eu-west")), "node");
+    second.start();
+    second.wait_for_log(": ready");
+    let row = || success(&first.run("machine-token list")).lines().find(|line| line.contains(&node)).map(str::to_owned).expect("listed");
+    assert!(row().contains("root") && row().contains("valid"), "{}", row());
+    success(&second.run("members"));
+    assert_failure(&first.run(&format!("machine-token revoke {node} other")), 3, "other");
+    success(&first.run(&format!("machine-token revoke {node}")));
+    assert!(row().contains("revoked"));
+    assert_failure(&second.run("members"), 1, "Pass a token");
+    second.stop();
+    second.start();
+    second.wait_for_log(": ready");
+    assert_failure(&second.run("members"), 1, "Pass a token");
+}
+
+#[test]
+fn m12_a_clone_of_a_running_member_is_refused_and_the_original_keeps_its_store() {
+    let (first, token) = first_machine();
+    let [mut other, mut original, mut clone] = [(); 3].map(|()| Machine::new());
+    for (machine, region) in [(&mut other, "eu-west"), (&mut original, "ap-northeast")] {
+        success(&machine.set_up(&format!("join {token} --region {region}")));
+        machine.start();
+        machine.wait_for_log(": ready");
+    }
+    original.stop();
+    let copied = Command::new("cp").arg("-a").args([original.path("etc"), original.path("data"), clone.path("")]).status();
+    assert!(copied.expect("started").success());
+    let mut settings = clone.read("etc/isochrone.toml").replace(&*original.path("").to_string_lossy(), &clone.path("").to_string_lossy());
+    for (from, to) in original.ports.into_iter().zip(clone.ports) {
+        settings = settings.replace(&format!(":{from}"), &format!(":{to}"));
+    }
+    fs::write(clone.path("etc/isochrone.toml"), settings).expect("written");
+    original.start();
+    original.wait_for_log(": ready");
+    success(&original.run("put data/k before"));
+    // The peers hear of its progress every few seconds.
+    std::thread::sleep(Duration::from_secs(3));
+    for _ in 0..2 {
+        clone.start();
+        clone.wait_for_log("runs on a copy of the disk of a member that is running too");
+        clone.stop();
+    }
+    success(&original.run("put strong/k after"));
+    assert_eq!(success(&original.run("get data/k")).trim(), "before");
+    assert!(!original.read("log").contains("starting over") && !first.read("log").contains("retired"));
+}
+
+#[test]
+fn m15_an_init_that_is_killed_can_be_run_again() {
+    let mut interrupted = 0;
+    for files in 1.. {
+        let machine = Machine::new();
+        let [peer, http, admin] = machine.ports;
+        let line =
+            format!("init --region a --dir etc --data-dir data --listen {IP} --peer-port {peer} --http-port {http} --admin-port {admin}");
+        let mut init = machine.command(&line).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("started");
+        while machine.file_count() < files && init.try_wait().expect("polled").is_none() {}
+        init.kill().expect("killed");
+        init.wait().expect("ended");
+        if !machine.path("etc/setup-in-progress").exists() {
+            break;
+        }
+        interrupted += 1;
+        success(&machine.set_up("init --region a"));
+    }
+    assert!(interrupted > 0);
 }

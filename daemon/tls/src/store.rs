@@ -64,7 +64,7 @@ impl FileCertificates {
 /// A valid certificate takes precedence over an expired one, then an exact name over a wildcard, and then one from ACME over a file.
 #[derive(Debug)]
 pub struct CertificateStore {
-    sources: Vec<CertificateSource>,
+    sources: Mutex<Vec<CertificateSource>>,
     unknown_name: UnknownName,
     files: ArcSwap<FileCertificates>,
     /// Held during a reload. It has the last error of listing the sources.
@@ -80,7 +80,7 @@ impl CertificateStore {
         unknown_name: UnknownName,
         cluster: Option<Arc<ClusterTls>>,
     ) -> (Arc<Self>, Vec<TlsError>) {
-        let store = Self { sources, unknown_name, files: ArcSwap::default(), reloading: Mutex::default(), cluster };
+        let store = Self { sources: Mutex::new(sources), unknown_name, files: ArcSwap::default(), reloading: Mutex::default(), cluster };
         let errors = store.read(true).unwrap_or_default();
         (Arc::new(store), errors)
     }
@@ -95,9 +95,15 @@ impl CertificateStore {
         self.read(false).inspect(|errors| count_reload(errors))
     }
 
+    /// Makes the next reload read these files instead.
+    #[doc(hidden)]
+    pub fn set_sources(&self, sources: Vec<CertificateSource>) {
+        *lock(&self.sources) = sources;
+    }
+
     fn read(&self, is_forced: bool) -> Option<Vec<TlsError>> {
         let mut last_error = lock(&self.reloading);
-        let pairs = match pairs_of(&self.sources) {
+        let pairs = match pairs_of(&lock(&self.sources)) {
             Ok(pairs) => pairs,
             Err(error) => return (last_error.replace(error.to_string()).is_none() || is_forced).then(|| vec![error]),
         };

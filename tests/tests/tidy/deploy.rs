@@ -89,8 +89,8 @@ fn the_unit_matches_the_daemons_behaviour() {
     let expected = [
         ("Type", "notify"),
         ("ExecStart", "/usr/bin/isochrone serve --supervise --config /etc/isochrone/isochrone.toml"),
-        ("RestartKillSignal", "SIGINT"),
-        ("KillMode", "process"),
+        ("RestartKillSignal", "SIGQUIT"),
+        ("KillMode", "mixed"),
         ("NonBlocking", "yes"),
         ("WatchdogSec", "30s"),
         ("Restart", "on-failure"),

@@ -52,9 +52,8 @@ pub(super) fn memory(cluster: &ExaminedCluster) -> CheckOutcome {
     for (name, machine) in cluster.machines() {
         let needed = machine.memory_bytes_needed;
         if let Some(limit) = machine.memory_bytes.filter(|limit| *limit < needed) {
-            let description = format!("with full caches it needs up to {}, but it may use only {}", bytes(needed), bytes(limit));
-            let advice =
-                "Add memory, or lower store.memory_bytes, proxy.memory_bytes and strong.memory_bytes. Unset, they follow the machine.";
+            let description = format!("it needs {}, but it may use only {}", bytes(needed), bytes(limit));
+            let advice = "Add memory, or lower limits.value_bytes if you have raised it.";
             outcome.add(Warning, &name, description, advice);
         }
     }

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, chown, fchown};
 use std::path::{Path, PathBuf};
 
+use super::interrupted::{MARKER, write_marker};
 use super::service::ServiceAccount;
 use crate::failure::CommandFailure;
 
@@ -23,6 +24,8 @@ pub(super) struct ConfigDirectory {
     path: PathBuf,
     account: Option<ServiceAccount>,
     uncommitted: Vec<PathBuf>,
+    /// The locked [`MARKER`], from [`Self::begin`] until the commit.
+    marker: Option<File>,
 }
 
 impl ConfigDirectory {
@@ -37,7 +40,13 @@ impl ConfigDirectory {
                 ));
         }
         let path = create_dir(path, 0o750, None, account.map(|account| account.gid))?;
-        Ok(Self { path, account, uncommitted: Vec::new() })
+        Ok(Self { path, account, uncommitted: Vec::new(), marker: None })
+    }
+
+    /// Call it before anything is written to either directory.
+    pub(super) fn begin(&mut self, data_dir: &Path) -> Result<(), CommandFailure> {
+        self.marker = Some(write_marker(&self.path, data_dir).map_err(|error| file_failure("write", &self.path.join(MARKER), &error))?);
+        Ok(())
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -64,7 +73,10 @@ impl ConfigDirectory {
 
     /// Keeps the files, and returns their paths.
     pub(super) fn commit(&mut self) -> Result<Vec<PathBuf>, CommandFailure> {
-        File::open(&self.path).and_then(|directory| directory.sync_all()).map_err(|error| file_failure("sync", &self.path, &error))?;
+        let sync = || File::open(&self.path)?.sync_all();
+        let committed = sync().and_then(|()| fs::remove_file(self.path.join(MARKER))).and_then(|()| sync());
+        committed.map_err(|error| file_failure("sync", &self.path, &error))?;
+        self.marker = None;
         Ok(std::mem::take(&mut self.uncommitted))
     }
 }
@@ -73,6 +85,9 @@ impl Drop for ConfigDirectory {
     fn drop(&mut self) {
         for path in &self.uncommitted {
             let _ = fs::remove_file(path);
+        }
+        if self.marker.is_some() {
+            let _ = fs::remove_file(self.path.join(MARKER));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! A host with an optional port, as flags and join tokens spell it.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::str::FromStr;
 
 /// `HOST` or `HOST:PORT`. The host is safe to put into a URL, a TOML string or a shell word.
@@ -20,6 +20,12 @@ impl Endpoint {
 
     pub(super) fn ip(&self) -> Option<IpAddr> {
         self.host.parse().ok()
+    }
+
+    /// Whether it is an IPv6 address, or a name that has no other.
+    pub(super) fn is_ipv6_only(&self) -> bool {
+        let addresses: Vec<SocketAddr> = (self.host.as_str(), 0).to_socket_addrs().into_iter().flatten().collect();
+        !addresses.is_empty() && addresses.iter().all(SocketAddr::is_ipv6)
     }
 
     pub(super) fn is_loopback(&self) -> bool {

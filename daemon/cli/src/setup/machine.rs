@@ -16,6 +16,7 @@ use sha2::{Digest, Sha256};
 use super::args::MachineArgs;
 use super::directory::{ConfigDirectory, Readers, create_dir, file_failure};
 use super::endpoint::Endpoint;
+use super::interrupted::{InterruptedSetup, SET_ASIDE_PREFIX};
 use super::listeners;
 use super::service::ServiceAccount;
 use crate::args::{AdminAccess, DaemonAccess};
@@ -45,6 +46,8 @@ const FILES: &[&str] = &[
     ADMIN_TOKEN,
 ];
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const PORT_POLL: Duration = Duration::from_millis(100);
+const PORT_POLLS: u32 = 100;
 
 /// A machine on which a daemon can be set up.
 pub(super) struct Machine<'a> {
@@ -64,15 +67,26 @@ impl<'a> Machine<'a> {
     /// Checks the directories and ports, so that these faults show before the cluster is contacted. `server` chooses the default interface.
     pub(super) fn prepare(args: &'a MachineArgs, server: Option<&str>) -> Result<Self, CommandFailure> {
         let account = ServiceAccount::for_dir(&args.dir);
-        let directory = ConfigDirectory::open(&args.dir, FILES, account)?;
+        let known_host = args.advertise.clone().or_else(|| server?.parse().ok());
+        let is_ipv6 = known_host.is_some_and(|host| host.is_ipv6_only());
+        let listen = args.listen.unwrap_or(if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() });
+        if let Some(interrupted) = InterruptedSetup::find(&args.dir)? {
+            // Its daemon may still be stopping. If it goes on running, the machine is in use.
+            for _ in 0..PORT_POLLS {
+                if check_ports(listen, args).is_err() {
+                    std::thread::sleep(PORT_POLL);
+                }
+            }
+            check_ports(listen, args)?;
+            interrupted.set_aside(FILES)?;
+        }
+        let mut directory = ConfigDirectory::open(&args.dir, FILES, account)?;
         let data_dir = empty_data_dir(&args.data_dir, account)?;
         if directory.path().starts_with(&data_dir) {
             return Err(CommandFailure::new(ExitReason::Usage, "--dir is inside --data-dir", "the daemon must not be able to change it"));
         }
-        let is_ipv6 =
-            args.advertise.as_ref().and_then(Endpoint::ip).map_or(server.is_some_and(|server| server.starts_with('[')), |ip| ip.is_ipv6());
-        let listen = args.listen.unwrap_or(if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() });
         check_ports(listen, args)?;
+        directory.begin(&data_dir)?;
         let advertise = args.advertise.clone().or_else(|| default_advertise(listen, args.peer_port, server)).ok_or_else(|| {
             CommandFailure::failed("cannot find this machine's address", "it has no route to other machines")
                 .advise("Pass --advertise HOST.")
@@ -215,9 +229,10 @@ pub(super) fn shell_word(text: &str) -> String {
     if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
-/// The entries of a data directory, except the one that a new file system comes with.
+/// The entries of a data directory, except the one that a new file system comes with, and what interrupted set-ups have left.
 pub(super) fn data_entries(path: &Path) -> std::io::Result<Vec<PathBuf>> {
-    Ok(fs::read_dir(path)?.flatten().filter(|entry| entry.file_name() != "lost+found").map(|entry| entry.path()).collect())
+    let is_data = |name: &str| name != "lost+found" && !name.starts_with(SET_ASIDE_PREFIX);
+    Ok(fs::read_dir(path)?.flatten().filter(|entry| is_data(&entry.file_name().to_string_lossy())).map(|entry| entry.path()).collect())
 }
 
 fn empty_data_dir(path: &Path, account: Option<ServiceAccount>) -> Result<PathBuf, CommandFailure> {

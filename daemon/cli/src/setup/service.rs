@@ -17,7 +17,7 @@ use crate::output::tell;
 
 /// As in `deploy/systemd/isochrone.service`.
 pub(crate) const CONFIG_DIR: &str = "/etc/isochrone";
-pub(super) const DATA_DIR: &str = "/var/lib/isochrone";
+pub(crate) const DATA_DIR: &str = "/var/lib/isochrone";
 const UNIT: &str = "isochrone.service";
 const SOCKET_UNIT: &str = "isochrone.socket";
 const USER: &str = "isochrone";

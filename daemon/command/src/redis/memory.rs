@@ -1,8 +1,10 @@
-//! The memory budget that all Redis clients of a daemon share (R8).
+//! The memory budget that all Redis clients of a daemon share (R8). It borrows from the process's account.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
+
+use isochrone_ident::MemoryAccount;
 
 use crate::Refusal;
 
@@ -39,6 +41,12 @@ impl MemoryBudget {
         self.bytes_max.load(Ordering::Relaxed)
     }
 
+    /// The longest request, given that of the protocol. One request may exceed the limit, but not what the process can lend.
+    #[must_use]
+    pub fn request_bytes_max(of_protocol: usize) -> usize {
+        of_protocol.min(usize::try_from(MemoryAccount::of_process().buffer_bytes_max()).unwrap_or(usize::MAX))
+    }
+
     /// It can exceed the limit by what had to be accepted.
     pub fn used_bytes(&self) -> usize {
         self.used_bytes.load(Ordering::Relaxed)
@@ -46,7 +54,9 @@ impl MemoryBudget {
 
     /// Whether a charge of this size would succeed now.
     pub fn has_room(&self, bytes: usize) -> bool {
-        let fits = self.used_bytes().saturating_add(bytes) <= self.bytes_max();
+        let used_bytes = self.used_bytes();
+        let fits =
+            used_bytes.saturating_add(bytes) <= self.bytes_max() && MemoryAccount::of_process().can_lend(bytes as u64, used_bytes as u64);
         if !fits {
             self.shortages.fetch_add(1, Ordering::Relaxed);
         }
@@ -61,7 +71,10 @@ impl MemoryBudget {
     /// The error for a command that has waited for memory until its deadline.
     #[must_use]
     pub fn exhausted() -> Refusal {
-        Refusal::Overloaded { queue: "Redis clients use all of `redis.memory_bytes`".into(), retry_after: Duration::from_secs(1) }
+        Refusal::Overloaded {
+            queue: "clients use all of `redis.memory_bytes`, or of the daemon's memory".into(),
+            retry_after: Duration::from_secs(1),
+        }
     }
 }
 
@@ -89,6 +102,7 @@ impl MemoryCharge {
     pub fn set(&mut self, bytes: usize) {
         if bytes != self.bytes {
             self.budget.used_bytes.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
+            MemoryAccount::of_process().record(self.bytes as u64, bytes as u64);
             self.bytes = bytes;
         }
     }

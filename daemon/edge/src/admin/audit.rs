@@ -107,7 +107,8 @@ impl Admin {
 
     /// The audit of a request. It has begun if the route and method say what the request changes. Other handlers begin it themselves.
     pub(super) fn pending_audit(&self, target: AdminTarget, method: &Method, tail: &str, identity: &ClientIdentity) -> PendingAudit {
-        let actor = if target == AdminTarget::Enroll { "the join token".to_owned() } else { actor_of(identity) };
+        let actor =
+            if matches!(target, AdminTarget::Enroll | AdminTarget::PrepareJoin) { "the join token".to_owned() } else { actor_of(identity) };
         let mut audit = PendingAudit { log: self.0.audit.get().cloned(), actor, change: None };
         let (node, is_delete) = (|| Some(format!("node {tail}")), method == Method::DELETE);
         match target {
@@ -116,6 +117,7 @@ impl Admin {
             AdminTarget::Lifecycle if tail.is_empty() => audit.begin(if is_delete { "renewal.withdraw" } else { "renewal.renew" }, None),
             AdminTarget::Lifecycle => audit.begin(if is_delete { "member.stay" } else { "member.leave" }, node()),
             AdminTarget::JoinToken => audit.begin(if is_delete { "join-token.revoke" } else { "join-token.create" }, None),
+            AdminTarget::MachineToken => audit.begin("machine-token.revoke", node()),
             AdminTarget::Leave => audit.begin("daemon.stop", None),
             AdminTarget::Upgrade => audit.begin("upgrade.finish", None),
             AdminTarget::Reload => audit.begin("reload", None),

@@ -1,8 +1,9 @@
-//! The routes behind `isochrone join-token` and `isochrone join` (rule M15).
+//! The routes behind `isochrone join-token`, `join` and `machine-token` (rule M15).
 
 use http::{Method, Response, request};
 use isochrone_listener::meter::refused;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::audit::PendingAudit;
 use super::{Admin, DOCUMENT, DocumentLimit, json, no_content};
@@ -50,9 +51,29 @@ impl Admin {
     }
 
     /// `/v1/join/prepare`.
-    pub(super) async fn prepare_join<B: RequestBody>(&self, parts: &request::Parts, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
+    pub(super) async fn prepare_join<B: RequestBody>(
+        &self,
+        parts: &request::Parts,
+        body: B,
+        audit: &mut PendingAudit,
+    ) -> Result<Response<ResponseBody>, ApiProblem> {
         let document = self.document_within(&REQUEST, parts, body).await?;
-        json(&self.0.survey.survey()?.prepare_join(&document.bytes).await.map_err(enroll_problem)?)
+        let plan = self.0.survey.survey()?.prepare_join(&document.bytes).await.map_err(enroll_problem)?;
+        if plan["https_chain"].is_string() {
+            let request: Value = serde_json::from_slice(&document.bytes).unwrap_or_default();
+            let names: Vec<&str> = request["names"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+            audit.begin("member.enroll", Some(format!("an HTTPS certificate for {}", names.join(", "))));
+        }
+        json(&plan)
+    }
+
+    /// `DELETE /v1/admin/machine-tokens/NODE/NAME`.
+    pub(super) async fn revoke_machine_token(&self, tail: &str) -> Result<Response<ResponseBody>, ApiProblem> {
+        let (node, name) =
+            tail.split_once('/').ok_or_else(|| ApiProblem::malformed("the path must end with a node id and a token's name"))?;
+        let node = node.parse().map_err(|error: isochrone_ident::InvalidId| ApiProblem::malformed(error.to_string()))?;
+        self.0.survey.survey()?.revoke_machine_token(node, name).await?;
+        Ok(no_content())
     }
 
     fn enrollment(&self) -> Result<&dyn EnrollmentOperator, OperatorRefusal> {

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::connection::{self, Http3Phase, Http3Shared};
 use super::handler::{Http3Handler, TlsProvider};
 use super::request::SEND_WINDOW_BYTES;
-use super::shared_socket::SharedUdpSocket;
+use super::shared_socket::{SharedUdpSocket, TaggedIds};
 use crate::limits::EdgeLimits;
 
 /// The number of concurrent handshakes without address validation. Beyond it, a client must first echo a Retry token (RFC 9000 section
@@ -85,7 +85,7 @@ impl Http3Listener {
     /// # Errors
     /// [`ListenError`] if the socket cannot be used.
     pub fn start_on<T: TlsProvider>(socket: UdpSocket, options: Http3Options<T>, handler: impl Http3Handler) -> Result<Self, ListenError> {
-        Self::start_shared(SharedUdpSocket::new(socket, None), options, handler)
+        Self::start_shared(SharedUdpSocket::new(socket, Vec::new()), options, handler)
     }
 
     /// Starts to listen on a socket that other processes may serve too.
@@ -128,12 +128,11 @@ impl Http3Listener {
         let body = move || {
             runtime.block_on(async move {
                 let config = acceptor.certificate.base.clone();
-                let has_predecessor = shared_socket.has_predecessor();
                 let mut _forwarding = None;
                 match open_endpoint(shared_socket, config) {
                     Ok(endpoint) => {
-                        // Its packets are forwarded for as long as the endpoint exists.
-                        _forwarding = has_predecessor.then(|| endpoint.clone());
+                        // The packets of other processes are forwarded for as long as the endpoint exists.
+                        _forwarding = Some(endpoint.clone());
                         acceptor.run(endpoint).await;
                     }
                     Err(error) => tracing::error!(%error, "cannot use the HTTP/3 socket"),
@@ -183,7 +182,8 @@ pub fn bind_udp(address: SocketAddr) -> Result<UdpSocket, ListenError> {
 }
 
 fn open_endpoint(socket: SharedUdpSocket, server: ServerConfig) -> io::Result<Endpoint> {
-    let (socket, ids) = socket.open()?;
+    let ids = TaggedIds(socket.tag());
+    let socket = socket.open()?;
     let mut config = EndpointConfig::default();
     config.cid_generator(move || Box::new(ids));
     Endpoint::new_with_abstract_socket(config, Some(server), socket, Arc::new(TokioRuntime))

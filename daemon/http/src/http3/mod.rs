@@ -34,5 +34,5 @@ pub use request::{Broken, Upload};
 #[doc(hidden)]
 pub mod internal {
     pub use super::listener::bind_udp;
-    pub use super::shared_socket::SharedUdpSocket;
+    pub use super::shared_socket::{PacketRoute, ProcessTag, SharedUdpSocket};
 }

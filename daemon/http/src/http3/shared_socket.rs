@@ -1,15 +1,16 @@
-//! A UDP socket that several processes serve during a restart.
+//! A UDP socket for QUIC that several processes serve during a restart.
 //!
 //! ```text
-//!   client ──UDP──> newest process ──packets of other connections──> its predecessor ──> ...
+//!   client ──UDP──> newest process ──packets with an older tag──> the process with that tag
 //!          <──UDP── every process sends for itself
 //! ```
 //!
-//! Each process starts its connection ids with a random tag, so it can tell its own packets from those of its predecessor. Neighbours are
-//! linked by a pair of Unix datagram sockets. Until the successor reads the UDP socket, the link carries new connections to it.
+//! Each process starts its connection ids with a random tag. It has one *link*, a pair of Unix datagram sockets, whose far end every later
+//! process gets as a *route*. Until the successor reads the UDP socket, the link carries new connections to it.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::fd::AsFd;
 use std::os::unix::net::UnixDatagram as StdDatagram;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,7 +33,17 @@ const TRAILER_BYTES: usize = 16 + 2 + 4 + 16 + 2 + 1;
 /// Best effort. Packets beyond it are lost, as on any network.
 const LINK_BUFFER_BYTES: usize = 2 << 20;
 
-type ProcessTag = [u8; TAG_BYTES];
+/// The start of a process's connection ids.
+pub type ProcessTag = [u8; TAG_BYTES];
+
+/// The way to an older process.
+#[derive(Debug)]
+pub struct PacketRoute {
+    /// `None` for a process of 0.5.0, which gets all packets with an unknown tag.
+    pub tag: Option<ProcessTag>,
+    /// The far end of its link.
+    pub link: StdDatagram,
+}
 
 /// A UDP socket with its links to other processes. Clones share it.
 #[derive(Debug, Clone)]
@@ -41,16 +52,28 @@ pub struct SharedUdpSocket(Arc<SocketLinks>);
 #[derive(Debug)]
 struct SocketLinks {
     socket: UdpSocket,
-    predecessor: Option<StdDatagram>,
-    successor: arc_swap::ArcSwapOption<StdDatagram>,
+    tag: ProcessTag,
+    /// Newest first.
+    routes: Vec<PacketRoute>,
+    /// This process's end of its link, and the far end.
+    link: OnceLock<[StdDatagram; 2]>,
+    is_handed_over: AtomicBool,
     reader: AtomicWaker,
 }
 
 impl SharedUdpSocket {
-    /// `predecessor` is the link that the previous process got from [`Self::link_successor`].
+    /// `routes` are the previous process's [`Self::routes_for_successor`].
     #[must_use]
-    pub fn new(socket: UdpSocket, predecessor: Option<StdDatagram>) -> Self {
-        Self(Arc::new(SocketLinks { socket, predecessor, successor: Default::default(), reader: AtomicWaker::new() }))
+    pub fn new(socket: UdpSocket, routes: Vec<PacketRoute>) -> Self {
+        let links = SocketLinks {
+            socket,
+            tag: random(),
+            routes,
+            link: OnceLock::new(),
+            is_handed_over: AtomicBool::new(false),
+            reader: AtomicWaker::new(),
+        };
+        Self(Arc::new(links))
     }
 
     /// The socket itself.
@@ -59,48 +82,59 @@ impl SharedUdpSocket {
         &self.0.socket
     }
 
-    /// Creates a link: this process's end for [`Self::hand_over`], and the successor's.
+    /// This process's tag.
+    #[must_use]
+    pub fn tag(&self) -> ProcessTag {
+        self.0.tag
+    }
+
+    /// The routes to this process, and to the older ones that still run.
     ///
     /// # Errors
     /// If there are no file descriptors left.
-    pub fn link_successor() -> io::Result<[StdDatagram; 2]> {
+    pub fn routes_for_successor(&self) -> io::Result<Vec<PacketRoute>> {
         let ends: [StdDatagram; 2] = StdDatagram::pair()?.into();
         for end in &ends {
             end.set_nonblocking(true)?;
             let _ = SockRef::from(end).set_send_buffer_size(LINK_BUFFER_BYTES);
         }
-        Ok(ends)
+        let [_, far] = self.0.link.get_or_init(|| ends);
+        let mut routes = vec![PacketRoute { tag: Some(self.0.tag), link: far.try_clone()? }];
+        for route in self.0.routes.iter().filter(|route| send(&route.link, &[])) {
+            routes.push(PacketRoute { tag: route.tag, link: route.link.try_clone()? });
+        }
+        Ok(routes)
     }
 
-    /// Leaves new connections to the process at the other end of the link.
-    pub fn hand_over(&self, link: StdDatagram) {
-        self.0.successor.store(Some(Arc::new(link)));
+    /// Leaves new connections to the process that has got the routes.
+    pub fn hand_over(&self) {
+        self.0.is_handed_over.store(true, Ordering::Release);
         self.0.reader.wake();
     }
 
-    pub(super) fn has_predecessor(&self) -> bool {
-        self.0.predecessor.is_some()
-    }
-
-    /// Registers the socket with the current runtime, and tells the predecessor to stop reading it.
-    pub(super) fn open(self) -> io::Result<(Arc<dyn AsyncUdpSocket>, TaggedIds)> {
-        let ids = TaggedIds(random());
+    /// Registers the socket with the current runtime, and makes the predecessor stop reading it.
+    ///
+    /// # Errors
+    /// If there are no file descriptors left.
+    pub fn open(self) -> io::Result<Arc<dyn AsyncUdpSocket>> {
         let mut predecessor = None;
-        if let Some(link) = &self.0.predecessor {
-            // This fails only if it has exited.
-            let _ = link.send(&[]);
-            predecessor = Some(UnixDatagram::from_std(link.try_clone()?)?);
+        if let Some(route) = self.0.routes.first() {
+            send(&route.link, &[]);
+            predecessor = Some(UnixDatagram::from_std(route.link.try_clone()?)?);
         }
-        let socket = RoutingSocket {
+        Ok(Arc::new(RoutingSocket {
             udp: TokioRuntime.wrap_udp_socket(self.0.socket.try_clone()?)?,
             links: self.0,
-            tag: ids.0,
             predecessor,
             successor: OnceLock::new(),
             is_replaced: AtomicBool::new(false),
-        };
-        Ok((Arc::new(socket), ids))
+        }))
     }
+}
+
+/// Returns false if the process at the other end has exited. An empty message says that a later process reads the UDP socket.
+fn send(link: &impl AsFd, parts: &[IoSlice<'_>]) -> bool {
+    SockRef::from(link).send_vectored(parts).map_or_else(|error| error.kind() == io::ErrorKind::WouldBlock, |_| true)
 }
 
 fn random<const N: usize>() -> [u8; N] {
@@ -111,7 +145,7 @@ fn random<const N: usize>() -> [u8; N] {
 
 /// Generates connection ids that start with this process's tag.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct TaggedIds(ProcessTag);
+pub(super) struct TaggedIds(pub(super) ProcessTag);
 
 impl ConnectionIdGenerator for TaggedIds {
     fn generate_cid(&mut self) -> ConnectionId {
@@ -129,38 +163,24 @@ impl ConnectionIdGenerator for TaggedIds {
     }
 }
 
-/// Which process a packet is for.
-#[derive(Debug, PartialEq, Eq)]
-enum PacketOwner {
-    This,
-    /// It opens a connection.
-    Newest,
-    Older,
+/// Reads the destination connection id (RFC 9000 section 17).
+fn destination_id(packet: &[u8]) -> &[u8] {
+    let is_long = packet.first().is_some_and(|first| first & 0x80 != 0);
+    packet.get(if is_long { 6 } else { 1 }..).unwrap_or_default()
 }
 
-/// Reads the destination connection id (RFC 9000 section 17).
-fn owner(packet: &[u8], tag: ProcessTag) -> PacketOwner {
-    let first = packet.first().copied().unwrap_or_default();
-    let is_long = first & 0x80 != 0;
-    let id = packet.get(if is_long { 6 } else { 1 }..).unwrap_or_default();
-    let is_handshake = first & 0x30 == 0x20;
-    if id.starts_with(&tag) {
-        PacketOwner::This
-    } else if is_long && !is_handshake {
-        PacketOwner::Newest
-    } else {
-        PacketOwner::Older
-    }
+/// Whether it has a long header, and is not a Handshake packet.
+fn opens_connection(packet: &[u8]) -> bool {
+    packet.first().is_some_and(|first| first & 0x80 != 0 && first & 0x30 != 0x20)
 }
 
 #[derive(Debug)]
 struct RoutingSocket {
     udp: Arc<dyn AsyncUdpSocket>,
     links: Arc<SocketLinks>,
-    tag: ProcessTag,
     predecessor: Option<UnixDatagram>,
     successor: OnceLock<UnixDatagram>,
-    /// Whether the successor reads the UDP socket.
+    /// Whether a later process reads the UDP socket.
     is_replaced: AtomicBool,
 }
 
@@ -168,8 +188,10 @@ impl RoutingSocket {
     fn successor(&self, cx: &Context<'_>) -> io::Result<Option<&UnixDatagram>> {
         if self.successor.get().is_none() {
             self.links.reader.register(cx.waker());
-            if let Some(link) = &*self.links.successor.load() {
-                let _ = self.successor.set(UnixDatagram::from_std(link.try_clone()?)?);
+            if self.links.is_handed_over.load(Ordering::Acquire)
+                && let Some([near, _]) = self.links.link.get()
+            {
+                let _ = self.successor.set(UnixDatagram::from_std(near.try_clone()?)?);
             }
         }
         Ok(self.successor.get())
@@ -189,6 +211,43 @@ impl RoutingSocket {
         }
         if self.is_replaced.load(Ordering::Relaxed) { Poll::Pending } else { self.udp.poll_recv(cx, buffers, metas) }
     }
+
+    /// Passes a packet on if it is not for this process. Returns whether it did. This process must not see the packets of another one,
+    /// because it would reset their connection.
+    fn forward(&self, packet: &[u8], meta: &RecvMeta) -> bool {
+        let id = destination_id(packet);
+        if id.starts_with(&self.links.tag) {
+            return false;
+        }
+        let trailer = trailer(meta);
+        let parts = [IoSlice::new(packet), IoSlice::new(&trailer)];
+        let is_for = |route: &&PacketRoute| route.tag.is_none_or(|tag| id.starts_with(&tag));
+        if !opens_connection(packet) && self.links.routes.iter().filter(is_for).any(|route| send(&route.link, &parts)) {
+            return true;
+        }
+        let Some(successor) = self.successor.get() else { return false };
+        // Otherwise it has come from the successor.
+        if !self.is_replaced.load(Ordering::Relaxed) {
+            send(successor, &parts);
+        }
+        true
+    }
+
+    /// Removes the packets of other processes from a buffer. The kernel joins packets of one peer, whichever connection they belong to.
+    fn keep_own_packets(&self, buffer: &mut [u8], meta: &mut RecvMeta) {
+        let mut kept = 0;
+        for start in (0..meta.len).step_by(meta.stride.max(1)) {
+            let packet = start..meta.len.min(start + meta.stride);
+            if !self.forward(&buffer[packet.clone()], meta) {
+                let length = packet.len();
+                if kept != start {
+                    buffer.copy_within(packet, kept);
+                }
+                kept += length;
+            }
+        }
+        meta.len = kept;
+    }
 }
 
 impl AsyncUdpSocket for RoutingSocket {
@@ -202,17 +261,9 @@ impl AsyncUdpSocket for RoutingSocket {
 
     fn poll_recv(&self, cx: &mut Context<'_>, buffers: &mut [IoSliceMut<'_>], metas: &mut [RecvMeta]) -> Poll<io::Result<usize>> {
         let count = ready!(self.poll_any(cx, buffers, metas))?;
-        for (buffer, meta) in buffers.iter().zip(metas).take(count).filter(|(_, meta)| meta.len > 0) {
-            let packet = &buffer[..meta.len];
-            let link = match owner(packet, self.tag) {
-                PacketOwner::This => None,
-                PacketOwner::Newest => self.successor.get(),
-                PacketOwner::Older => self.predecessor.as_ref(),
-            };
-            let Some(link) = link else { continue };
-            let sent = SockRef::from(link).send_vectored(&[IoSlice::new(packet), IoSlice::new(&trailer(meta))]);
-            if sent.is_ok() || sent.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
-                meta.len = 0;
+        if !self.links.routes.is_empty() || self.successor.get().is_some() {
+            for (buffer, meta) in buffers.iter_mut().zip(metas).take(count) {
+                self.keep_own_packets(buffer, meta);
             }
         }
         Poll::Ready(Ok(count))
@@ -282,6 +333,32 @@ mod tests {
             let sent = RecvMeta { addr: source.parse().expect("valid"), len: 4, stride: 2, ecn: None, dst_ip };
             let read = read_trailer(&[b"abcd", &trailer(&sent)[..]].concat()).expect("valid");
             assert_eq!(format!("{read:?}"), format!("{sent:?}"));
+        }
+    }
+
+    #[tokio::test]
+    async fn joined_packets_of_two_processes_are_separated() {
+        let udp = UdpSocket::bind("127.0.0.1:0").expect("bound");
+        udp.set_nonblocking(true).expect("open");
+        let old = SharedUdpSocket::new(udp.try_clone().expect("open"), Vec::new());
+        let new = SharedUdpSocket::new(udp, old.routes_for_successor().expect("linked"));
+        let packet = |socket: &SharedUdpSocket, number: u8| [&[0x40][..], &socket.tag(), &[number]].concat();
+        let mut buffer = [packet(&old, 1), packet(&new, 2), packet(&old, 3), packet(&new, 4)].concat();
+        let mut meta = RecvMeta { len: buffer.len(), stride: 5, ..RecvMeta::default() };
+        let routing = RoutingSocket {
+            udp: TokioRuntime.wrap_udp_socket(new.socket().try_clone().expect("open")).expect("registered"),
+            links: Arc::clone(&new.0),
+            predecessor: None,
+            successor: OnceLock::new(),
+            is_replaced: AtomicBool::new(false),
+        };
+        routing.keep_own_packets(&mut buffer, &mut meta);
+        assert_eq!(buffer[..meta.len], [packet(&new, 2), packet(&new, 4)].concat());
+        let [near, _] = old.0.link.get().expect("linked");
+        for number in [1, 3] {
+            let mut message = [0; 5 + TRAILER_BYTES];
+            near.recv(&mut message).expect("forwarded");
+            assert_eq!(message[..5], packet(&old, number));
         }
     }
 

@@ -10,6 +10,7 @@ use isochrone_command::admin::{
 use isochrone_ident::NodeId;
 use isochrone_quorum::Registers;
 
+use crate::cluster::format::CACHE_DATABASES;
 use crate::components::Node;
 use crate::membership::ClusterMembership;
 use crate::membership::hooks::Hooks;
@@ -68,7 +69,17 @@ impl Node {
         names: &'a [String],
         public_key: &'a [u8],
     ) -> BoxFuture<'a, Result<Option<String>, EnrollError>> {
-        Box::pin(async move { Box::pin(renewal(&self.components.membership).certify_https(secret, names, public_key)).await })
+        let is_renewable = self.components.local.has_format(CACHE_DATABASES);
+        Box::pin(async move { Box::pin(renewal(&self.components.membership).certify_https(secret, names, public_key, is_renewable)).await })
+    }
+
+    /// Returns this member's next HTTPS certificate chain, as PEM (M15).
+    ///
+    /// # Errors
+    /// If no member can sign.
+    #[doc(hidden)]
+    pub fn renew_https<'a>(&'a self, names: &'a [String], public_key: &'a [u8]) -> BoxFuture<'a, Result<bytes::Bytes, OperatorRefusal>> {
+        Box::pin(async move { Box::pin(renewal(&self.components.membership).renew_https(names, public_key)).await })
     }
 }
 

@@ -7,29 +7,39 @@ use arc_swap::ArcSwap;
 use isochrone_ident::{Namespace, Version};
 use isochrone_replica::Record;
 use isochrone_store::{FactKey, Store};
+use tokio::sync::{Notify, watch};
 
 use super::identity::{self, IdentityError};
 
 pub(crate) const FLUSHES: FactKey = FactKey::fixed("flushes");
 
-/// The flush times that are on this daemon's disk.
-pub(crate) struct NamespaceFlushes(ArcSwap<BTreeMap<Namespace, Version>>);
+type FlushTimes = BTreeMap<Namespace, Version>;
+
+pub(crate) struct NamespaceFlushes {
+    /// The flush times that are on this daemon's disk.
+    times: ArcSwap<FlushTimes>,
+    pub(crate) changed: Notify,
+    /// The flushes whose keys have given up the space that they can for now.
+    pub(crate) freed: watch::Sender<FlushTimes>,
+}
 
 impl NamespaceFlushes {
     pub(crate) fn load(store: &Store) -> Result<Self, IdentityError> {
-        Ok(Self(ArcSwap::from_pointee(identity::read(store, &FLUSHES, "flush times")?.unwrap_or_default())))
+        let times = ArcSwap::from_pointee(identity::read(store, &FLUSHES, "flush times")?.unwrap_or_default());
+        Ok(Self { times, changed: Notify::new(), freed: watch::Sender::default() })
     }
 
-    pub(crate) fn all(&self) -> Arc<BTreeMap<Namespace, Version>> {
-        self.0.load_full()
+    pub(crate) fn all(&self) -> Arc<FlushTimes> {
+        self.times.load_full()
     }
 
-    pub(crate) fn set(&self, all: BTreeMap<Namespace, Version>) {
-        self.0.store(Arc::new(all));
+    pub(crate) fn set(&self, all: FlushTimes) {
+        self.times.store(Arc::new(all));
+        self.changed.notify_one();
     }
 
     pub(crate) fn of(&self, ns: &Namespace) -> Option<Version> {
-        self.0.load().get(ns).copied()
+        self.times.load().get(ns).copied()
     }
 
     /// What the namespace's flush has left of a record.

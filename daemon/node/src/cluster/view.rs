@@ -37,7 +37,7 @@ pub(crate) struct ClusterView {
     /// Where every key lives.
     pub(crate) placement: Arc<Placement>,
     /// What is missing before the cluster survives the loss of as many members as its size allows (C3).
-    pub(crate) missing_redundancy: Option<String>,
+    pub(crate) missing_redundancy: Option<MissingRedundancy>,
     /// The other members in this node's region.
     pub(crate) neighbours: Vec<NodeId>,
     /// The namespaces of the default Redis databases. They exist from the moment that `format` allows them.
@@ -49,6 +49,29 @@ pub(crate) struct ClusterView {
     /// The number of members in each region.
     region_sizes: Vec<usize>,
     me: NodeId,
+}
+
+/// Why no member may be stopped yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MissingRedundancy {
+    /// This many slots lack replicas.
+    Replicas(usize),
+    /// The council lacks voters.
+    Voters { present: usize, wanted: usize },
+}
+
+impl std::fmt::Display for MissingRedundancy {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Replicas(slots) => write!(f, "{slots} slots do not have all their replicas in place, so stop no member yet"),
+            Self::Voters { present, wanted } => write!(f, "the council has only {present} of its {wanted} voters, so stop no member yet"),
+        }
+    }
+}
+
+/// The number of voters that a council of these members has.
+pub(crate) fn voter_count(members: &[&Member]) -> usize {
+    choose(members, Hints { current: &BTreeSet::new(), leader: None, down: &BTreeSet::new() }).len()
 }
 
 /// A slot's replicas, truncated to a namespace's replica count.
@@ -67,7 +90,7 @@ fn served_fingerprint(placement: &Placement, me: NodeId) -> u64 {
 }
 
 /// A cluster of one or two tolerates no failure anyway.
-fn missing_redundancy(state: &ClusterState) -> Option<String> {
+fn missing_redundancy(state: &ClusterState) -> Option<MissingRedundancy> {
     let members: Vec<&Member> = state.members.values().collect();
     let drained = state.moved_away();
     let staying = Vec::from_iter(members.iter().filter(|member| !drained.contains(&member.node)));
@@ -93,11 +116,11 @@ fn missing_redundancy(state: &ClusterState) -> Option<String> {
         spread.len() < wanted.min(regions)
     };
     let is_short = |slot: &Slot| lacks(eventual.read_set(*slot), eventual_replicas) || lacks(strong.read_set(*slot), strong_replicas);
-    let voters = choose(&members, Hints { current: &state.voters, leader: None, down: &BTreeSet::new() }).len();
+    let wanted = voter_count(&members);
     match Slot::all().filter(is_short).count() {
-        0 if state.voters.len() >= voters => None,
-        0 => Some(format!("the council has only {} of its {voters} voters, so stop no member yet", state.voters.len())),
-        slots => Some(format!("{slots} slots do not have all their replicas in place, so stop no member yet")),
+        0 if state.voters.len() >= wanted => None,
+        0 => Some(MissingRedundancy::Voters { present: state.voters.len(), wanted }),
+        slots => Some(MissingRedundancy::Replicas(slots)),
     }
 }
 

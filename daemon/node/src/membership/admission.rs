@@ -67,6 +67,10 @@ impl Admission for PeerAdmission {
     fn admit_note(&self, peer: &Profile, note: &[u8], began: Instant) -> Result<(), String> {
         self.rollbacks.as_ref().map_or(Ok(()), |rollbacks| rollbacks.check(peer.identity.node, peer.store, note, began))
     }
+
+    fn is_clone(&self, peer: NodeId, note: &[u8]) -> bool {
+        self.rollbacks.as_ref().is_some_and(|rollbacks| rollbacks.is_clone(peer, note))
+    }
 }
 
 #[cfg(test)]

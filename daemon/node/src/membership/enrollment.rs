@@ -1,4 +1,4 @@
-//! M15. Issues a new daemon's first certificate in exchange for the join token.
+//! M15. Issues a new daemon's first certificates in exchange for the join token, and renews the one for HTTPS.
 //!
 //! The cluster has at most one join token. Its hash is a strong key beside the issuer, so a revocation applies at once on every daemon.
 
@@ -6,15 +6,17 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use isochrone_command::admin::{EnrollError, EnrollRequest, Enrollment, JoinTarget, NewJoinToken, OperatorRefusal};
 use isochrone_gossip::certs::BACKDATED;
-use isochrone_gossip::{PeerIdentity, SealKey, SealedIssuer, SignError};
+use isochrone_gossip::{Call, PeerBytes, PeerIdentity, Refused, SealKey, SealedIssuer, SignError};
 use isochrone_ident::NodeId;
 use isochrone_quorum::Registers;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::renewal::{RenewalContext, RenewalError};
+use crate::wire;
 
 /// The token's key in the namespace of secrets.
 const JOIN_TOKEN: &str = "join-token";
@@ -22,6 +24,9 @@ const TTL_SECONDS_MAX: u64 = 30 * 86_400;
 /// Only members get renewals (M10), so a certificate that is never used to join soon expires. With this lifetime it is half expired when it
 /// is issued, and a new member renews it at its first check.
 const FIRST_CERTIFICATE: Duration = BACKDATED;
+/// The same holds for HTTPS certificates, whose names the cluster cannot check.
+const FIRST_HTTPS_CERTIFICATE: Duration = Duration::from_secs(2 * 86_400);
+const RENEWED_HTTPS_CERTIFICATE: Duration = Duration::from_secs(28 * 86_400);
 /// Well below the limit of `peer.join`.
 const SEEDS_MAX: usize = 16;
 
@@ -63,16 +68,50 @@ impl<R: Registers> RenewalContext<'_, R> {
         Ok(self.issue(request).await?)
     }
 
-    /// Returns an HTTPS certificate chain for a machine that joins. `None` if renewal was delegated by an earlier release.
-    pub(crate) async fn certify_https(self, secret: &str, names: &[String], public_key: &[u8]) -> Result<Option<String>, EnrollError> {
+    /// Returns an HTTPS certificate chain for a machine that joins. `None` if renewal was delegated by an earlier release. Without
+    /// `is_renewable` the machine may run a release that never renews it, so it lasts as long as the CA.
+    pub(crate) async fn certify_https(
+        self,
+        secret: &str,
+        names: &[String],
+        public_key: &[u8],
+        is_renewable: bool,
+    ) -> Result<Option<String>, EnrollError> {
         self.check_join_token(secret).await?;
-        let (issuer, seal) = self.signer().await?;
-        let chain = issuer.sign_https(&seal, names, public_key, self.registers.now());
-        let chain = chain.map_err(|error| OperatorRefusal::Invalid(error.to_string()))?;
+        let chain = self.sign_https(names, public_key, if is_renewable { FIRST_HTTPS_CERTIFICATE } else { Duration::MAX }).await?;
         if chain.is_some() {
             tracing::info!(?names, "issued a certificate for HTTPS in exchange for the join token");
         }
         Ok(chain)
+    }
+
+    async fn sign_https(&self, names: &[String], public_key: &[u8], lifetime: Duration) -> Result<Option<String>, OperatorRefusal> {
+        let (issuer, seal) = self.signer().await?;
+        let chain = issuer.sign_https_for(&seal, names, public_key, self.registers.now(), lifetime);
+        chain.map_err(|error| OperatorRefusal::Invalid(error.to_string()))
+    }
+
+    /// Serves [`wire::RENEW_HTTPS`].
+    pub(crate) async fn serve_https_renewal(self, from: &PeerIdentity, request: &PeerBytes) -> Result<Bytes, Refused> {
+        let refused = |error: &dyn std::fmt::Display| Refused(error.to_string());
+        self.check_is_member(from).map_err(|error| refused(&error))?;
+        let (names, public_key): (Vec<String>, Vec<u8>) = wire::read(request).map_err(|error| refused(&error))?;
+        let chain = self.sign_https(&names, &public_key, RENEWED_HTTPS_CERTIFICATE).await.map_err(|error| refused(&error))?;
+        let chain = chain.ok_or_else(|| refused(&"the cluster has no CA for HTTPS: run `isochrone certs delegate`"))?;
+        tracing::info!(member = %from, ?names, "signed an HTTPS certificate");
+        Ok(chain.into())
+    }
+
+    /// Requests an HTTPS certificate from each member in turn, starting with the nearest.
+    pub(crate) async fn renew_https(self, names: &[String], public_key: &[u8]) -> Result<Bytes, OperatorRefusal> {
+        let mut failures = Vec::new();
+        for node in self.mesh.rank(&Vec::from_iter(self.council.state().members.keys().copied())) {
+            match self.mesh.call(node, Call::new(wire::RENEW_HTTPS, wire::encode(&(names, public_key)), self.deadline)).await {
+                Ok(chain) => return Ok(chain),
+                Err(error) => failures.push(format!("node {:.8}: {error}", node.to_string())),
+            }
+        }
+        Err(RenewalError::NoSigner(failures).into())
     }
 
     async fn check_join_token(&self, secret: &str) -> Result<(), EnrollError> {

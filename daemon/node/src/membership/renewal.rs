@@ -184,10 +184,15 @@ impl<R: Registers> RenewalContext<'_, R> {
         Err(RenewalError::NoSigner(failures))
     }
 
-    async fn sign(&self, from: &PeerIdentity, public_key: &[u8]) -> Result<String, RenewalError> {
+    pub(super) fn check_is_member(&self, from: &PeerIdentity) -> Result<(), RenewalError> {
         if self.council.state().members.get(&from.node).is_none_or(|member| member.region != from.region) {
             return Err(RenewalError::NoMember(from.node));
         }
+        Ok(())
+    }
+
+    async fn sign(&self, from: &PeerIdentity, public_key: &[u8]) -> Result<String, RenewalError> {
+        self.check_is_member(from)?;
         let seal = self.seal()?;
         let chain = self.issuer().await?.ok_or(RenewalError::NotDelegated)?.sign(&seal, from, public_key, self.registers.now())?;
         tracing::info!(member = %from, "signed a peer certificate");

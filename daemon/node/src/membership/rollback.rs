@@ -4,6 +4,9 @@
 //! any peer hears of it. At a handshake both ends send their recent runs and the last tick that they heard from the other. If the other's
 //! disk does not account for that tick, it was rolled back: the connection is refused, the council retires the store, and the daemon starts
 //! over (E7).
+//!
+//! A clone of a running daemon's disk sends the same handshake. So the store is retired only if the daemon that was heard last has stopped
+//! responding. Otherwise the clone alone is refused, for as long as it runs.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +20,7 @@ use isochrone_ident::{Incarnation, NodeId, StoreId, lock};
 use isochrone_store::{Durability, FactKey, Store, WriteError, WriteSet};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::identity::{self, IdentityError, StoredIdentity};
 use crate::membership::ClusterMembership;
@@ -36,6 +39,13 @@ const REPORT_FANOUT: usize = 16;
 /// Long, because a call that times out counts against the health of its link.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETIRE_PAUSE: Duration = Duration::from_secs(5);
+/// How long the daemon that was heard last has to respond. That outlasts its restart.
+const ORIGINAL_WAIT: Duration = Duration::from_secs(10);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What a clone says in its log and in `/readyz`.
+pub(crate) const CLONE_ADVICE: &str = "this daemon runs on a copy of the disk of a member that is running too, so it serves nothing. \
+    Stop it. To make this machine a member of its own, empty its data and settings directories, and run `isochrone join`";
 
 /// One run of a daemon, from its start to some tick.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,8 +90,10 @@ pub(crate) struct RollbackDetector {
     runs: Mutex<Vec<Run>>,
     /// With the time of arrival, unless that was before this start.
     heard: Mutex<BTreeMap<NodeId, (Progress, Option<Instant>)>>,
-    /// Peers whose stores are to be retired.
-    rolled_back: watch::Sender<BTreeMap<NodeId, StoreId>>,
+    /// The refused runs of peers whose stores may have to be retired.
+    rolled_back: watch::Sender<BTreeMap<NodeId, Progress>>,
+    /// The nonce of the latest run of each member's clone. A clone that restarts still lists that run.
+    clones: Mutex<BTreeMap<NodeId, u64>>,
     /// Shared with [`crate::cluster::local::LocalNode::is_out_of_cluster`].
     pub(crate) is_out_of_cluster: Arc<AtomicBool>,
     is_self_rolled_back: AtomicBool,
@@ -106,6 +118,7 @@ impl RollbackDetector {
             runs: Mutex::default(),
             heard: Mutex::new(heard.into_iter().map(|(node, progress)| (node, (progress, None))).collect()),
             rolled_back: watch::Sender::default(),
+            clones: Mutex::default(),
             is_out_of_cluster: Arc::default(),
             is_self_rolled_back: AtomicBool::new(false),
         };
@@ -149,16 +162,30 @@ impl RollbackDetector {
         if self.is_self_rolled_back.load(Ordering::Acquire) { Err("this daemon's disk was rolled back".to_owned()) } else { Ok(()) }
     }
 
+    pub(crate) fn is_clone(&self, peer: NodeId, note: &[u8]) -> bool {
+        wire::decode::<HandshakeNote>(note).is_ok_and(|note| self.are_runs_of_clone(peer, &note.runs))
+    }
+
+    fn are_runs_of_clone(&self, peer: NodeId, runs: &[Run]) -> bool {
+        let mut clones = lock(&self.clones);
+        let known = clones.get_mut(&peer).filter(|nonce| runs.iter().any(|run| run.nonce == **nonce));
+        let Some((nonce, latest)) = known.zip(runs.last()) else { return false };
+        *nonce = latest.nonce;
+        true
+    }
+
     fn check_peer(&self, peer: NodeId, store: StoreId, runs: &[Run], began: Instant) -> Result<(), String> {
+        let Some(&run) = runs.last() else { return Ok(()) };
+        if self.are_runs_of_clone(peer, runs) {
+            return Err(format!("it is a clone of node {peer}"));
+        }
         // What arrived during the handshake may be newer than the note, and proves nothing.
         let heard = lock(&self.heard).get(&peer).copied().filter(|(heard, at)| heard.store == store && at.is_none_or(|at| at < began));
         if heard.is_some_and(|(heard, _)| is_rolled_back(runs, heard.run)) {
-            self.rolled_back.send_if_modified(|all| all.insert(peer, store) != Some(store));
-            return Err(format!("the disk of node {peer} was rolled back, for example to a snapshot"));
+            self.rolled_back.send_if_modified(|all| all.insert(peer, Progress { store, run }).is_none());
+            return Err(format!("the disk of node {peer} was rolled back, for example to a snapshot, or this is a clone of it"));
         }
-        if let Some(&run) = runs.last() {
-            self.record(peer, Progress { store, run });
-        }
+        self.record(peer, Progress { store, run });
         Ok(())
     }
 
@@ -214,19 +241,52 @@ pub(crate) async fn report_progress(context: Arc<ClusterMembership>) {
     }
 }
 
-/// Has the council retire the stores of members that were rolled back. Never returns.
+/// Has the council retire the stores of members that were rolled back, unless they turn out to have been cloned. Never returns.
 pub(crate) async fn retire_rolled_back(context: Arc<ClusterMembership>) {
-    let mut found = context.rollbacks.rolled_back.subscribe();
-    while let Ok(stores) = found.wait_for(|all| !all.is_empty()).await.map(|all| all.clone()) {
-        for (node, store) in stores {
-            match retire(&context, node, store).await {
-                Ok(()) => context.rollbacks.rolled_back.send_modify(|all| all.retain(|_, other| *other != store)),
-                Err(reason) => {
-                    tracing::error!(%node, reason, "a member's disk was rolled back, and its store cannot be retired; it stays shut out");
-                    sleep(RETIRE_PAUSE).await;
+    let detector = &context.rollbacks;
+    let mut found = detector.rolled_back.subscribe();
+    while let Ok(refused) = found.wait_for(|all| !all.is_empty()).await.map(|all| all.clone()) {
+        for (node, Progress { store, run }) in refused {
+            if is_original_running(&context, node, store).await {
+                // A clone of a suspended machine continues the original's run.
+                let is_own_run = lock(&detector.heard).get(&node).is_none_or(|(heard, _)| heard.run.nonce != run.nonce);
+                if is_own_run {
+                    lock(&detector.clones).insert(node, run.nonce);
                 }
+                tracing::warn!(%node, "a second daemon runs on a copy of this member's disk, and is refused; find that machine and stop it");
+            } else if let Err(reason) = retire(&context, node, store).await {
+                tracing::error!(%node, reason, "a member's disk was rolled back, and its store cannot be retired; it stays shut out");
+                sleep(RETIRE_PAUSE).await;
+                continue;
             }
+            detector.rolled_back.send_modify(|all| all.retain(|_, other| other.store != store));
         }
+    }
+}
+
+/// Whether a daemon with that store responds. The refused one cannot, because it has no connection.
+async fn is_original_running(context: &ClusterMembership, node: NodeId, store: StoreId) -> bool {
+    let detector = &context.rollbacks;
+    let is_member = || context.local.council.state().members.get(&node).is_some_and(|member| member.store == store);
+    let deadline = Instant::now() + ORIGINAL_WAIT;
+    while Instant::now() < deadline && is_member() {
+        let Some(run) = lock(&detector.runs).last().copied() else { break };
+        let next_probe = Instant::now() + PROBE_INTERVAL;
+        let probe = Call::new(wire::PROGRESS, wire::encode(&Progress { store: detector.store_id, run }), 2 * PROBE_INTERVAL);
+        if context.local.mesh.call(node, probe).await.is_ok() {
+            return is_member();
+        }
+        sleep_until(next_probe).await;
+    }
+    false
+}
+
+/// Stops serving once a peer refuses this daemon as a clone. The process stays, because each restart would make it harder to recognize.
+pub(crate) async fn watch_refusal_as_clone(context: Arc<ClusterMembership>) {
+    let mut refused = context.local.mesh.refused_as_clone();
+    if let Ok(Some(by)) = refused.wait_for(Option::is_some).await.map(|by| *by) {
+        context.local.set_out_of_cluster();
+        tracing::error!(%by, "{CLONE_ADVICE}");
     }
 }
 

@@ -2,15 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use isochrone_command::Refusal;
 use isochrone_command::admin::{Check, HealthLevel, HealthSummary, ServingState};
 use isochrone_council::Member;
 use isochrone_ident::{Hlc, Slot, lock};
 
+use crate::cluster::view::{MissingRedundancy, voter_count};
 use crate::membership::bootstrap;
 use crate::operator::AdminService;
 
+/// A new member has heard from every living member after this long.
+const DEAD_AFTER: Duration = Duration::from_secs(10);
 const ALL_REACHABLE: &str = "all members are reachable";
 
 impl AdminService {
@@ -21,6 +25,7 @@ impl AdminService {
         let seconds = |ms: u64| ms as f64 / 1e3;
         let member = view.members.contains_key(&self.local.id());
         let member_text = match (member, self.local.is_leaving()) {
+            _ if self.local.mesh.refused_as_clone().borrow().is_some() => crate::membership::rollback::CLONE_ADVICE,
             _ if self.local.is_out_of_cluster() => "it is no longer a member of its cluster (see its log)",
             (false, _) => "not a member yet: contacting the seeds",
             (true, true) => crate::cluster::local::LEAVING_REASON,
@@ -64,8 +69,9 @@ impl AdminService {
             checks.push(check("origins", false, "the cluster file's origins are being activated".to_owned()));
         }
         // Only new members wait, or a growing cluster would have no ready daemon.
-        if let Some(missing) = &view.missing_redundancy {
-            checks.push(check("redundancy", !self.is_new.load(Ordering::Relaxed), missing.clone()));
+        if let Some(missing) = view.missing_redundancy {
+            let must_wait = self.is_new.load(Ordering::Relaxed) && !self.is_due_to_dead_members(missing);
+            checks.push(check("redundancy", !must_wait, missing.to_string()));
         } else if member {
             self.is_new.store(false, Ordering::Relaxed);
         }
@@ -79,6 +85,16 @@ impl AdminService {
             checks.insert(0, check("draining", false, "this daemon is about to stop, so send its clients elsewhere".to_owned()));
         }
         checks
+    }
+
+    /// Whether the council has all the voters that its living members can provide. Waiting longer would not help.
+    fn is_due_to_dead_members(&self, missing: MissingRedundancy) -> bool {
+        let MissingRedundancy::Voters { present, .. } = missing else { return false };
+        let council = self.local.council.status();
+        let view = self.local.view.load();
+        let is_dead = |node| council.away.get(&node).is_some_and(|away| *away >= DEAD_AFTER);
+        let candidates = view.members.values().filter(|member| council.voters.contains(&member.node) || !is_dead(member.node));
+        present >= voter_count(&Vec::from_iter(candidates))
     }
 
     /// Whether a load balancer should send clients here. The daemon counts as partitioned only if it has lost the quorum of most replica
@@ -110,7 +126,7 @@ impl AdminService {
             return summary(HealthLevel::Bad, format!("not ready ({}): {}", failed.name, failed.detail));
         }
         let jump_ms = self.local.clock.jump_micros() / 1000;
-        let full = "the strong store is full and refuses writes: delete keys, or raise `store.disk_bytes`";
+        let full = "the strong store is full and refuses writes: delete keys, free disk space, or raise `store.disk_bytes`";
         let jumped = || {
             format!(
                 "this machine's clock has jumped by {} s and the daemon ignores the jump: check its time synchronization (NTP)",
@@ -121,9 +137,10 @@ impl AdminService {
             self.unreachable_members(),
             self.strong_path.strong.is_store_full().then(|| summary(HealthLevel::Bad, full.to_owned())),
             self.nearly_full_budget(),
+            self.nearly_full_volume(),
             (jump_ms.unsigned_abs() > self.local.options.clock.ahead_ms_max).then(|| summary(HealthLevel::Warn, jumped())),
             self.local.is_certificate_due().then(|| summary(HealthLevel::Warn, self.local.certificate_text())),
-            self.local.view.load().missing_redundancy.clone().map(|missing| summary(HealthLevel::Warn, missing)),
+            self.local.view.load().missing_redundancy.map(|missing| summary(HealthLevel::Warn, missing.to_string())),
             lock(&self.survey.concern).clone(),
         ];
         match (problems.iter().flatten().min_by_key(|problem| problem.level != HealthLevel::Bad), &problems[0]) {

@@ -9,6 +9,8 @@ use super::AdminService;
 
 /// The health summary warns above this fullness, as the Prometheus alert does.
 const FULLNESS_MAX: f64 = 0.8;
+/// A volume is nearly full if less than a tenth of it is free, and less than this.
+const FREE_BYTES_MIN: u64 = 2 << 30;
 
 impl AdminService {
     fn strong_fullness(&self) -> f64 {
@@ -43,6 +45,18 @@ impl AdminService {
                 || self.local.lookups.of(&spec.name) != (0, 0)
         };
         view.namespaces().filter(is_listed).map(usage_of).collect()
+    }
+
+    pub(super) fn nearly_full_volume(&self) -> Option<HealthSummary> {
+        let space = self.store.volume()?;
+        if space.free_bytes >= FREE_BYTES_MIN.min(space.total_bytes / 10) {
+            return None;
+        }
+        let sentence = format!(
+            "the volume of `node.data_dir` has only {} MiB free, and new durable data is rejected when it is full: free space, or enlarge it",
+            space.free_bytes >> 20
+        );
+        Some(HealthSummary { level: HealthLevel::Warn, sentence })
     }
 
     /// Warns of a budget that rejects writes when it is used up.

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use isochrone_command::{Preconditions, RedisDatabase, Refusal, WriteOp};
 use isochrone_config::Mode;
 use isochrone_ident::{Namespace, NodeId, StoreId, Version};
 use isochrone_store::WriteSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::messages::{FlushTimes, RedisRequest};
 use super::strong::NAME_BYTES_MAX;
@@ -27,7 +27,7 @@ use crate::wire::error::ExchangeError;
 const STRONG_KEYS_MAX: usize = 10_000;
 const STRONG_PAGE_KEYS: usize = 1000;
 const CONCURRENT_DELETES: usize = 256;
-/// How long a client waits for the other daemons of its region.
+/// How long a client waits for the other daemons of its region, and for the keys to give up their space.
 const REGION_WAIT: Duration = Duration::from_secs(1);
 /// The interval at which members that have not confirmed the flush times are tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -50,7 +50,11 @@ impl RedisPath {
         let flush = [(spec.name.clone(), self.local.stamps.issue_untracked(now))];
         self.record_flushes(&flush).await.map_err(|error| Refusal::OutcomeUnknown { detail: error.to_string().into() })?;
         let neighbors = self.local.others().into_iter().filter(|node| self.is_in_region(&view, *node) && self.is_reachable(*node));
-        join_all(neighbors.map(|node| self.exchange_flushes(node, REGION_WAIT)).collect::<Vec<_>>()).await;
+        let exchanged = join_all(neighbors.map(|node| self.exchange_flushes(node, REGION_WAIT)).collect::<Vec<_>>());
+        let mut freed = self.local.flushes.freed.subscribe();
+        let [(ns, time)] = &flush;
+        let freed = async { drop(freed.wait_for(|freed| freed.get(ns) >= Some(time)).await) };
+        drop(join(exchanged, timeout(REGION_WAIT, freed)).await);
         Ok(())
     }
 

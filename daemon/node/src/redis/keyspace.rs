@@ -11,7 +11,7 @@ use isochrone_command::internal::{MemoryCharge, UNCHARGED_BYTES};
 use isochrone_config::Retention;
 use isochrone_ident::{Key, Slot};
 use isochrone_redis::internal::literal_prefix;
-use isochrone_redis::{Effect, Entry, Keyspace, NotLoaded, ScanPage, ValueType};
+use isochrone_redis::{Effect, Entry, Keyspace, NotLoaded, ScanPage, Value, ValueType};
 use isochrone_replica::Record;
 use tokio::time::Instant;
 
@@ -21,6 +21,7 @@ use super::listing::{Listing, ListingOptions, ListingRequest};
 use super::local::{KeyAccess, LoadedKey};
 use super::records;
 use super::router::{KeyPlace, KeyRouter};
+use super::views::loaded_bytes;
 use crate::cluster::format::REDIS_LISTS;
 use crate::cluster::slot_locks::SlotGuard;
 
@@ -184,7 +185,7 @@ impl<'a> BatchKeys<'a> {
         let key = &mut self.keys[position];
         let LoadedKey { record, entry, .. } = &key.loaded;
         self.loaded_bytes -= key.bytes;
-        key.bytes = KEY_OVERHEAD_BYTES + key.loaded.key.as_bytes().len() + record.as_ref().map_or(0, Record::bytes);
+        key.bytes = KEY_OVERHEAD_BYTES + key.loaded.key.as_bytes().len() + record.as_ref().map_or(0, loaded_bytes);
         self.loaded_bytes += key.bytes;
         key.is_read = true;
         key.initial_type = entry.as_ref().map(|entry| entry.value.value_type());
@@ -258,7 +259,11 @@ impl<'a> BatchKeys<'a> {
         if is_for_delete || (self.ignores_strings && record.as_ref().is_some_and(|record| record.as_object().is_none())) {
             record = record.map(|record| path.without_value(loaded.spec, record));
         }
+        let has_omitted_members = is_for_delete && records::omit_members(&mut record);
         path.load_local_record(loaded, record);
+        if has_omitted_members && let Some(entry) = &mut loaded.entry {
+            entry.value = Value::String(Bytes::new());
+        }
         if is_for_delete {
             records::mark_omitted_value(&mut loaded.entry);
         }

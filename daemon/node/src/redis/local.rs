@@ -228,7 +228,9 @@ impl RedisPath {
 
     /// Returns a key's entry to the cache of views. The entry must match the record.
     pub(super) fn unload(&self, loaded: LoadedKey<'_>) {
-        self.state.views.keep(&loaded.spec.name, &loaded.key, loaded.record, loaded.entry);
+        if !records::lacks_value(loaded.entry.as_ref()) {
+            self.state.views.keep(&loaded.spec.name, &loaded.key, loaded.record, loaded.entry);
+        }
     }
 
     /// Applies to the key's record the effects that its entry already has. The first effect uses up `version`, which is in flight and

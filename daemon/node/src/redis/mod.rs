@@ -144,6 +144,7 @@ pub(crate) struct RedisState {
 impl RedisState {
     pub(crate) fn new(seed: u64, store: &Store, placement: Arc<Placement>, locks: SlotLocks) -> Self {
         let memory = Arc::<MemoryBudget>::default();
+        let view_bytes_max = (store.memory_bytes_max() / 2).min(isochrone_ident::MemoryAccount::of_process().limit_bytes() / 32);
         Self {
             channels: Channels::with_budget(Arc::clone(&memory)),
             memory,
@@ -156,7 +157,7 @@ impl RedisState {
             handed_over: ArcSwap::new(placement),
             queues: KeyQueues::default(),
             contended_slots: ContendedSlots::default(),
-            views: CollectionViews::new(usize::try_from(store.memory_bytes_max() / 2).unwrap_or(usize::MAX)),
+            views: CollectionViews::new(usize::try_from(view_bytes_max).unwrap_or(usize::MAX)),
             recent_writes: RecentWrites::default(),
             forwarded: Mutex::default(),
             cursors: Mutex::default(),

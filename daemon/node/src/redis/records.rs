@@ -82,6 +82,14 @@ pub(super) fn without_value(record: Record) -> Record {
     Record::live(record.version, Live { value: Bytes::new(), content_type: None, expires_at: record.expires_at() })
 }
 
+/// Reduces a large set or sorted set to what a delete needs, so that one command can delete many. Returns whether it was one.
+pub(super) fn omit_members(record: &mut Option<Record>) -> bool {
+    const BYTES_MIN: usize = 16 << 10;
+    let Some(large) = record.take_if(|record| record.bytes() >= BYTES_MIN) else { return false };
+    *record = Some(isochrone_replica::internal::reduced_for_delete(large));
+    true
+}
+
 /// Marks the entry of a record that has been through [`without_value`].
 pub(super) fn mark_omitted_value(entry: &mut Option<Entry>) {
     if let Some(Entry { value: Value::String(value), .. }) = entry

@@ -7,7 +7,7 @@ use std::sync::Mutex;
 
 use isochrone_ident::{Key, Namespace, lock};
 use isochrone_redis::{Entry, Value};
-use isochrone_replica::{Record, RedisObject, State};
+use isochrone_replica::{Live, Record, RedisObject, State};
 
 use super::records::{entry_of, updated_entry};
 
@@ -43,6 +43,15 @@ impl ViewsByUse {
 
 fn memory_bytes(record: &Record) -> usize {
     record.as_object().map_or_else(|| PLAIN_GROWTH * record.bytes(), RedisObject::memory_bytes)
+}
+
+/// The memory that a record takes while a command works on it.
+pub(super) fn loaded_bytes(record: &Record) -> usize {
+    let is_plain_collection = |live: &Live| live.content_type.as_deref().is_some_and(|text| text.starts_with("application/vnd.isochrone."));
+    match &record.state {
+        State::Live(live) if !is_plain_collection(live) => record.bytes(),
+        _ => memory_bytes(record),
+    }
 }
 
 fn may_have_view(record: &Record) -> bool {

@@ -320,8 +320,8 @@ impl QuorumEngine {
         state.and_then(|state| state.accepted).map_or(Revision(0), |accepted| accepted.envelope.revision)
     }
 
-    /// Whether the store has space for what the request may write. Writes that free space or need very little are allowed until the disk
-    /// itself is full.
+    /// Whether the store has space for what the request may write. Writes that free space or need very little are allowed until the
+    /// disk's reserve is used up.
     fn has_space_for(&self, ask: &AcceptorRequest) -> bool {
         match ask {
             AcceptorRequest::Read { .. } | AcceptorRequest::List { .. } => true,
@@ -336,7 +336,7 @@ impl QuorumEngine {
         }
     }
 
-    /// Whether `store.disk_bytes` is exhausted, so that only writes that free space or need very little are accepted.
+    /// Whether the disk or `store.disk_bytes` is exhausted, so that only writes that free space or need very little are accepted.
     pub(crate) fn is_store_full(&self) -> bool {
         !self.store.has_room() && self.store.has_room_to_free()
     }

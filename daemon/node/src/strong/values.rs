@@ -209,7 +209,9 @@ impl StrongPath {
     pub(crate) fn check_strong_room(&self) -> Result<(), Refusal> {
         if self.strong.is_store_full() {
             metrics::counter!("isochrone_node_refused_total", "reason" => "strong_store").increment(1);
-            return Err(Refusal::StoreFull { detail: "strong keys use all of `store.disk_bytes`; delete some, or raise it".into() });
+            return Err(Refusal::StoreFull {
+                detail: "the disk is full, or strong keys use all of `store.disk_bytes`; delete some, or add space".into(),
+            });
         }
         Ok(())
     }

@@ -93,6 +93,8 @@ pub(crate) const COUNT: ServiceId = ServiceId(53);
 pub(crate) const COUNT_EXPIRING: ServiceId = ServiceId(55);
 /// The stream on which a daemon reports how many subscribers its Redis channels have. Since cluster format 7.
 pub(crate) const SUBSCRIPTIONS: ServiceId = ServiceId(56);
+/// A member requests its next HTTPS certificate: the names and a public key. The response is a PEM chain. Since cluster format 8.
+pub(crate) const RENEW_HTTPS: ServiceId = ServiceId(57);
 
 /// Watermarks that hold for every receiver: of one member, or the minimum of several.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

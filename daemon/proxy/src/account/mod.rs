@@ -28,6 +28,7 @@ pub(crate) use trouble::{log_failed, log_refused, log_skipped_include};
 pub fn describe() {
     describe_counter!("isochrone_proxy_requests_total", "Client requests, by origin and cache result");
     describe_counter!("isochrone_proxy_sent_bytes_total", Unit::Bytes, "Response body bytes sent to clients, by origin and cache result");
+    describe_counter!("isochrone_proxy_errors_total", "Responses with a 5xx status that clients got, by origin");
     describe_counter!("isochrone_proxy_broken_answers_total", "Responses whose body the origin truncated");
     describe_counter!("isochrone_proxy_log_lines_dropped_total", "Access log lines dropped because the queue was full");
     describe_histogram!(

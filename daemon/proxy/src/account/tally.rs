@@ -34,6 +34,7 @@ struct ResultTotals {
 struct OriginCounters {
     requests: [Counter; 7],
     bytes: [Counter; 7],
+    errors: Counter,
     broken: Counter,
 }
 
@@ -73,6 +74,7 @@ impl OriginTotals {
         self.counters.get_or_init(|| OriginCounters {
             requests: CACHE_RESULTS.map(|result| counter!("isochrone_proxy_requests_total", self.labels(result))),
             bytes: CACHE_RESULTS.map(|result| counter!("isochrone_proxy_sent_bytes_total", self.labels(result))),
+            errors: counter!("isochrone_proxy_errors_total", "origin" => Arc::clone(&self.origin)),
             broken: counter!("isochrone_proxy_broken_answers_total", "origin" => Arc::clone(&self.origin)),
         })
     }
@@ -84,6 +86,7 @@ impl OriginTotals {
         self.add_counts(outcome.answered_by, 1, outcome.bytes);
         if outcome.status.is_server_error() {
             self.errors.fetch_add(1, Ordering::Relaxed);
+            self.counters().errors.increment(1);
         }
         if outcome.end == BodyEnd::Broken {
             self.broken.fetch_add(1, Ordering::Relaxed);

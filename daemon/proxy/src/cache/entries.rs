@@ -391,6 +391,14 @@ impl Cache {
         }
     }
 
+    pub(crate) fn response_bytes(&self) -> u64 {
+        self.memory.response_bytes()
+    }
+
+    pub(crate) fn limit_responses(&self, bytes: u64) {
+        self.memory.limit_responses(bytes);
+    }
+
     /// Nothing else changes the entry with this hash while the guard is held.
     pub(super) fn lock(&self, hash: u128) -> MutexGuard<'_, ()> {
         lock(&self.changing[hash as usize % self.changing.len()])

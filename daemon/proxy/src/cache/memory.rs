@@ -47,6 +47,8 @@ fn marker_key(tick: u64) -> u128 {
 /// Everything that is stored in memory, and whatever else counts against the budget.
 pub(super) struct CacheMemory {
     bytes_max: u64,
+    /// What the process can spare for responses at present.
+    limit: AtomicU64,
     small: SizeClass,
     large: SizeClass,
     pub(super) ledger: Arc<MemoryLedger>,
@@ -73,6 +75,7 @@ impl CacheMemory {
     pub(super) fn new(bytes_max: u64, stats: Arc<CacheStats>) -> Self {
         Self {
             bytes_max,
+            limit: AtomicU64::new(u64::MAX),
             small: SizeClass::new(bytes_max, &stats),
             large: SizeClass::new(bytes_max, &stats),
             ledger: Arc::default(),
@@ -258,7 +261,20 @@ impl CacheMemory {
 
     /// The budget without the tables that have grown into it.
     fn available(&self) -> u64 {
-        self.bytes_max.saturating_sub(self.ledger.tables())
+        self.bytes_max.saturating_sub(self.ledger.tables()).min(self.limit.load(Ordering::Relaxed))
+    }
+
+    /// The bytes of responses, in the index and outside of it.
+    pub(super) fn response_bytes(&self) -> u64 {
+        self.small.bytes() + self.large.bytes() + self.reserved()
+    }
+
+    /// Limits those further than the budget does, and evicts as needed.
+    pub(super) fn limit_responses(&self, bytes: u64) {
+        self.limit.store(bytes, Ordering::Relaxed);
+        for _ in 0..self.response_bytes().saturating_sub(bytes).div_ceil(EVICTION_STEP_BYTES) {
+            self.settle();
+        }
     }
 
     /// The most that may be allocated outside the index.

@@ -31,6 +31,12 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
         false
     }
 
+    /// Whether another process has replaced this one. A draining HTTP/1 connection is then closed before its next request.
+    #[doc(hidden)]
+    fn is_replaced(&self) -> bool {
+        false
+    }
+
     /// The former name of [`RequestHandler::try_fast_path`], whose default calls this one.
     #[deprecated(note = "renamed to `try_fast_path`")]
     fn glance(&self, request: &SimpleRequest<'_>, client_info: &ClientInfo, head: &mut Vec<u8>) -> Option<FastPathBody> {
@@ -46,6 +52,8 @@ pub(super) trait DynHandler: Send + Sync {
     fn try_fast_path_dyn(&self, request: &SimpleRequest<'_>, client_info: &ClientInfo, head: &mut Vec<u8>) -> Option<FastPathBody>;
 
     fn accepts_authorization_dyn(&self) -> bool;
+
+    fn is_replaced_dyn(&self) -> bool;
 }
 
 impl<A: RequestHandler> DynHandler for A {
@@ -59,6 +67,10 @@ impl<A: RequestHandler> DynHandler for A {
 
     fn accepts_authorization_dyn(&self) -> bool {
         self.accepts_authorization()
+    }
+
+    fn is_replaced_dyn(&self) -> bool {
+        self.is_replaced()
     }
 }
 
@@ -106,6 +118,10 @@ impl RequestHandler for Proxy {
 
     fn accepts_authorization(&self) -> bool {
         true
+    }
+
+    fn is_replaced(&self) -> bool {
+        Self::is_replaced(self)
     }
 
     fn glance(&self, request: &SimpleRequest<'_>, client_info: &ClientInfo, head: &mut Vec<u8>) -> Option<FastPathBody> {

@@ -84,7 +84,7 @@ impl Fetcher {
         route: HomeRoute,
     ) -> Option<FetchResult> {
         let (cluster, key, began) = (self.cluster.get()?, context.key(), Instant::now());
-        // An event stream would end when either daemon restarts.
+        // An event stream is never cached, and would depend on both daemons for hours.
         let wants_events = head.headers.get(ACCEPT).is_some_and(|accept| accept == "text/event-stream");
         if head.headers.contains_key(AUTHORIZATION) || wants_events || self.changed.contains(key.url_hash()) {
             return None;

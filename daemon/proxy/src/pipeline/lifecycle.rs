@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use http::request::Parts;
 use http::{Response, header};
+use isochrone_ident::WallMicros;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -50,11 +51,26 @@ impl Proxy {
         if !gate.is_closed() || timeout(START_WAIT, opened).await.is_ok() {
             return None;
         }
+        Some(self.refuse_unavailable(head, client_info, began, "starting"))
+    }
+
+    /// The 503 of a process that is in this `state`.
+    pub(super) fn refuse_unavailable(
+        &self,
+        head: &Parts,
+        client_info: &ClientInfo,
+        began: WallMicros,
+        state: &'static str,
+    ) -> Response<ResponseBody> {
         let mut log = RequestLog::begin(self.0.observer.clone(), began, head, client_info);
         log.set_host(head.headers.get(header::HOST));
         let headers = Headers::Map(&head.headers);
         let client = self.table().client_of(headers, client_info);
-        Some(log.finish_direct(unavailable("starting", "the proxy is starting; please try again shortly", client, headers)))
+        log.finish_direct(unavailable(state, &format!("the proxy is {state}; please try again shortly"), client, headers))
+    }
+
+    pub(crate) fn is_replaced(&self) -> bool {
+        self.0.restart.is_replaced()
     }
 
     /// Whether a purge would be stored and sent to the other caches. False while the daemon starts or stops, or is no member.

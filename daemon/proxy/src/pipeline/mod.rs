@@ -96,7 +96,7 @@ pub use outcome::{BodyEnd, CacheResult, NoObserver, Observer, Outcome};
 pub(crate) use purge::PURGES_CLOSED;
 pub use purge::PurgeListener;
 pub use reasons::explain_not_stored;
-pub use restart::{CacheHandover, take_over_cache};
+pub use restart::{CacheHandover, LAST_REQUEST_WAIT, take_over_cache};
 pub use site_health::{DaemonHealth, report_daemon_health};
 pub use tail::TailError;
 pub use why::{Why, WhyNotStored, WhyVariant};
@@ -249,6 +249,19 @@ impl Proxy {
     /// Waits until the disk tier, if there is one, has written its queue. For a daemon that stops.
     pub async fn flush(&self) {
         self.0.storage.cache.sync_purges().await;
+    }
+
+    /// The memory of cached responses and of bodies in flight.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn response_memory_bytes(&self) -> u64 {
+        self.0.storage.cache.response_bytes()
+    }
+
+    /// Limits that memory further than the cache's budget does.
+    #[doc(hidden)]
+    pub fn limit_response_memory(&self, bytes: u64) {
+        self.0.storage.cache.limit_responses(bytes);
     }
 
     /// How full the cache is.

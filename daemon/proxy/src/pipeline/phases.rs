@@ -61,6 +61,9 @@ impl Proxy {
         if let Some(response) = pipeline.access.auth.challenge_response(&head) {
             return response;
         }
+        if pipeline.restart.is_replaced() {
+            return self.refuse_unavailable(&head, &client_info, pipeline.storage.now(), "restarting");
+        }
         if pipeline.start_gate.is_closed()
             && let Some(refusal) = Box::pin(self.wait_for_start(&head, &client_info)).await
         {

@@ -84,6 +84,7 @@ pub(super) fn explain_detail(detail: &str) -> &str {
         "rate-limit" => "the client exceeded `rate_limit`",
         "redirect" => "the route has `redirect`",
         "rule" => "the route has `respond`",
+        "restarting" => "a new process has replaced the one that this connection belongs to",
         "starting" => "the daemon has not joined its cluster yet",
         "unknown-host" => "no origin lists this host",
         "updating" => "it is refreshed in the background",

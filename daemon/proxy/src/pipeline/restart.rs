@@ -6,7 +6,8 @@
 //!                 └ purges, invalidations   └ entries          ──> new process
 //! ```
 //!
-//! Once its node has stopped, the old process can neither store nor send a purge, so the new one does that for it.
+//! Once its node has stopped, the old process can neither store nor send a purge, so the current one does that for it. Nor does it get
+//! new access rules, so it stops accepting requests after [`LAST_REQUEST_WAIT`].
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinHandle, spawn_blocking};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::invalidations::InvalidationCount;
 use super::{Pipeline, Proxy};
@@ -31,6 +32,8 @@ use crate::cluster::{PurgeReceipt, RegionPurged};
 use crate::route::CacheKey;
 use crate::upstream::Io;
 
+/// How long a replaced process still accepts the requests that were on their way, or whose TLS handshake was.
+pub const LAST_REQUEST_WAIT: Duration = Duration::from_secs(2);
 /// Purges and invalidations that wait for the new process. Beyond this, a purge is refused and an invalidation is lost.
 const MESSAGES_MAX: usize = 65_536;
 /// Entries are sent in batches of about this size, and few of them wait.
@@ -64,6 +67,8 @@ type RelayedReceipt = (u64, Option<(PurgeEpoch, bool, Vec<(Arc<str>, usize, usiz
 pub(super) struct RestartState {
     relay: OnceLock<SuccessorRelay>,
     is_retired: AtomicBool,
+    /// From when on no request is accepted.
+    replaced_at: OnceLock<Instant>,
     /// Held while the previous process's entries arrive, so that the next process gets them too.
     importing: tokio::sync::Mutex<()>,
 }
@@ -76,7 +81,11 @@ impl RestartState {
 
     /// Whether the new process confirms purges that this cache does not get.
     pub(super) fn is_retired(&self) -> bool {
-        self.is_retired.load(Ordering::Acquire)
+        self.is_retired.load(Ordering::Acquire) || self.is_replaced()
+    }
+
+    pub(crate) fn is_replaced(&self) -> bool {
+        self.replaced_at.get().is_some_and(|at| *at <= Instant::now())
     }
 }
 
@@ -124,85 +133,60 @@ impl SuccessorRelay {
     }
 }
 
-/// The old process's side.
+/// The old process's side. Call [`Self::begin`], [`Self::stop_accepting`], [`Self::attach`] and [`Self::finish`], in this order.
 pub struct CacheHandover {
     proxy: Proxy,
-    entries: mpsc::Sender<Bytes>,
-    exporting: Option<JoinHandle<()>>,
+    streams: mpsc::Sender<Box<dyn Io>>,
     sending: JoinHandle<()>,
 }
 
 impl CacheHandover {
-    /// Sends purges and invalidations over `stream` from now on. Call it once, before the node stops.
-    pub fn begin(proxy: &Proxy, stream: impl Io + 'static) -> Self {
-        let (messages, mut queued_messages) = mpsc::channel(MESSAGES_MAX);
-        let (entries, mut queued_entries) = mpsc::channel(BATCHES_MAX);
-        let pipeline = Arc::clone(&proxy.0);
-        let _ = pipeline.restart.relay.set(SuccessorRelay { messages, next_id: AtomicU64::new(0), purges: Mutex::default() });
-        let sending = tokio::spawn(async move {
-            let Some(relay) = pipeline.restart.relay() else { return };
-            let (reader, mut writer) = tokio::io::split(stream);
-            let send = async {
-                loop {
-                    let message: Bytes = tokio::select! {
-                        biased;
-                        Some(message) = queued_messages.recv() => message,
-                        Some(batch) = queued_entries.recv() => batch,
-                    };
-                    if write_message(&mut writer, &message).await.is_err() {
-                        return;
-                    }
-                }
-            };
-            tokio::select! {
-                biased;
-                () = relay.read_receipts(reader) => {}
-                () = send => {}
-            }
-            queued_messages.close();
-            lock(&relay.purges).clear();
-        });
-        Self { proxy: proxy.clone(), entries, exporting: None, sending }
+    /// Queues purges and invalidations for the next process from now on. Call it once, before the node stops.
+    #[must_use]
+    pub fn begin(proxy: &Proxy) -> Self {
+        let (messages, queued) = mpsc::channel(MESSAGES_MAX);
+        let (streams, attached) = mpsc::channel(1);
+        let _ = proxy.0.restart.relay.set(SuccessorRelay { messages, next_id: AtomicU64::new(0), purges: Mutex::default() });
+        Self { proxy: proxy.clone(), streams, sending: tokio::spawn(Arc::clone(&proxy.0).send_to_successors(queued, attached)) }
     }
 
-    /// When this returns, the new process may open the disk tier.
-    pub async fn close_disk(&self) {
+    /// Refuses requests after [`LAST_REQUEST_WAIT`]. When this returns, the new process may open the disk tier.
+    pub async fn stop_accepting(&self) {
+        let _ = self.proxy.0.restart.replaced_at.set(Instant::now() + LAST_REQUEST_WAIT);
         let cache = Arc::clone(&self.proxy.0.storage.cache);
         drop(spawn_blocking(move || cache.close_disk()).await);
     }
 
-    /// Stops using the cache, and starts to send what only memory holds. The new process may join its cluster afterwards.
-    pub fn retire(&mut self) {
-        let pipeline = Arc::clone(&self.proxy.0);
-        pipeline.restart.is_retired.store(true, Ordering::Release);
-        let entries = self.entries.clone();
-        self.exporting = Some(tokio::spawn(async move {
-            drop(pipeline.restart.importing.lock().await);
-            drop(spawn_blocking(move || pipeline.export(&entries)).await);
-        }));
+    /// Stops using the cache, and sends over `stream` from now on. Its process may join its cluster afterwards.
+    ///
+    /// Only the first stream gets what is in memory, because its process may confirm purges that this cache lacks.
+    pub async fn attach(&self, stream: impl Io + 'static) {
+        self.proxy.0.restart.is_retired.store(true, Ordering::Release);
+        drop(self.streams.send(Box::new(stream)).await);
     }
 
-    /// Waits until the new process has read everything.
+    /// Waits until the other process has read everything.
     pub async fn finish(self) {
-        if let Some(exporting) = self.exporting {
-            drop(exporting.await);
-        }
-        drop(self.entries.send(encode(&ToSuccessor::End)).await);
+        drop(self.streams);
         drop(self.sending.await);
     }
 }
 
-/// The new process's side. It runs until the old process has finished, and drops `loaded` once the entries have arrived. Call it after
-/// [`Proxy::join`].
-pub async fn take_over_cache(proxy: Proxy, stream: impl Io, loaded: oneshot::Sender<()>) {
+/// The new process's side. It runs until the old process has finished, or has attached another stream. It drops `loaded` once the entries
+/// have arrived. Call it after [`Proxy::join`].
+pub async fn take_over_cache(proxy: Proxy, stream: impl Io, loaded: Option<oneshot::Sender<()>>) {
     let Some(start_epoch) = proxy.0.cluster.get().map(|cluster| cluster.start_epoch) else { return };
     let (mut reader, mut writer) = tokio::io::split(stream);
     let (receipts, mut queued_receipts) = mpsc::channel::<Bytes>(MESSAGES_MAX);
-    let mut loaded = Some((loaded, proxy.0.restart.importing.lock().await));
+    let mut loaded = match loaded {
+        Some(loaded) => Some((loaded, proxy.0.restart.importing.lock().await)),
+        None => None,
+    };
     let receive = async {
         loop {
             match read_message(&mut reader).await {
                 None | Some(ToSuccessor::End) => return,
+                Some(ToSuccessor::Entries(_)) if loaded.is_none() => {}
                 Some(ToSuccessor::Entries(batch)) if batch.is_empty() => {
                     tracing::info!(entries = proxy.report().entries, "received the cache of the previous process");
                     loaded.take();
@@ -246,6 +230,61 @@ async fn purge_for_predecessor(proxy: Proxy, id: u64, batch: PurgeBatch, wait: D
 }
 
 impl Pipeline {
+    /// Serves one attached stream after the other, until the [`CacheHandover`] finishes.
+    async fn send_to_successors(self: Arc<Self>, mut messages: mpsc::Receiver<Bytes>, mut streams: mpsc::Receiver<Box<dyn Io>>) {
+        let Some(relay) = self.restart.relay() else { return };
+        let mut next = streams.recv().await;
+        let mut is_first = true;
+        while let Some(stream) = next.take() {
+            let (batches, mut entries) = mpsc::channel(BATCHES_MAX);
+            if std::mem::take(&mut is_first) {
+                tokio::spawn(Arc::clone(&self).export_after_import(batches));
+            } else {
+                drop(batches.try_send(encode(&ToSuccessor::Entries(Bytes::new()))));
+                drop(batches);
+            }
+            let (reader, mut writer) = tokio::io::split(stream);
+            let send = async {
+                loop {
+                    let message: Bytes = tokio::select! {
+                        biased;
+                        Some(message) = messages.recv() => message,
+                        batch = entries.recv() => match batch {
+                            Some(batch) => batch,
+                            None => break,
+                        },
+                    };
+                    write_message(&mut writer, &message).await?;
+                }
+                next = loop {
+                    tokio::select! {
+                        biased;
+                        Some(message) = messages.recv() => write_message(&mut writer, &message).await?,
+                        stream = streams.recv() => break stream,
+                    }
+                };
+                write_message(&mut writer, &encode(&ToSuccessor::End)).await?;
+                // The other process closes the stream when it has read that.
+                std::future::pending::<io::Result<()>>().await
+            };
+            tokio::select! {
+                biased;
+                () = relay.read_receipts(reader) => {}
+                _ = send => {}
+            }
+            drop(entries);
+            lock(&relay.purges).clear();
+            if next.is_none() {
+                next = streams.recv().await;
+            }
+        }
+    }
+
+    async fn export_after_import(self: Arc<Self>, entries: mpsc::Sender<Bytes>) {
+        drop(self.restart.importing.lock().await);
+        drop(spawn_blocking(move || self.export(&entries)).await);
+    }
+
     fn export(&self, entries: &mpsc::Sender<Bytes>) {
         let send = |batch: &mut Vec<u8>| entries.blocking_send(encode(&ToSuccessor::Entries(std::mem::take(batch).into()))).is_ok();
         let mut batch = Vec::new();

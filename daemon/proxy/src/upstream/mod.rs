@@ -10,6 +10,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))] // in a test a panic is the message
 
 mod attempt;
+mod backpressure;
 mod balance;
 mod capacity;
 mod connections;

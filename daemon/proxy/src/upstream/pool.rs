@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::attempt::{Attempt, AttemptError, try_once};
+use super::backpressure::{admit, must_wait, wait_for_memory};
 use super::balance::{UpstreamCandidate, by_key, least};
 use super::detour::Detour;
 use super::error::ExchangeError;
@@ -100,6 +101,7 @@ impl Pool {
 
     /// Sends a request to this pool's own upstreams.
     pub(super) async fn fetch_direct(&self, outgoing: &OutgoingRequest<'_>) -> Result<Fetched, FetchFailure> {
+        let _permit = admit().map_err(|error| FetchFailure { error, tries: Vec::new() })?;
         self.budget.earn();
         let mut progress = FetchProgress { tries: Vec::with_capacity(1), renewals: 0, again: None };
         let mut error = None;
@@ -112,7 +114,14 @@ impl Pool {
             let opened_after = again.and_then(|(_, moment)| moment).or_else(|| self.avoids_idle(outgoing));
             let tried = try_once(&self.members[index].server, &self.transfer, outgoing, opened_after).await;
             match self.decide(tried, index, outgoing, &mut progress) {
-                RetryVerdict::Respond(response) => return Ok(Fetched { response, tries: progress.tries }),
+                RetryVerdict::Respond(response) => {
+                    if must_wait(response.body())
+                        && let Err(error) = Box::pin(wait_for_memory()).await
+                    {
+                        return Err(FetchFailure { error, tries: progress.tries });
+                    }
+                    return Ok(Fetched { response, tries: progress.tries });
+                }
                 RetryVerdict::Retry(cause) => error = Some(cause),
                 RetryVerdict::GiveUp(error) => return Err(FetchFailure { error, tries: progress.tries }),
             }

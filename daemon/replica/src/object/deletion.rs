@@ -3,11 +3,13 @@
 //! Applications keep indexes in sets. They read the members, delete those keys, and delete the set, so a member that they never saw must
 //! stay. A string or a hash is deleted by time, as by a tombstone.
 
+use std::cell::Cell;
+
 use isochrone_ident::{Hlc, NodeId, WallMicros};
 
 use super::element::Dot;
 use super::{CollectionKind, EditStamp, RedisObject, after};
-use crate::Record;
+use crate::{Record, State};
 
 /// Younger members are not [condensed](RedisObject::condense_removals). That limits how often all elements are visited.
 const CONDENSED_AGE_MIN: Hlc = Hlc::at(WallMicros(1_000_000));
@@ -79,6 +81,27 @@ pub fn delete(held: Option<Record>, stamp: &EditStamp, lost_through: Hlc, receiv
         // A stub would also drop the members that were never received.
         object.is_stub = false;
     })
+}
+
+/// Returns a small record for which [`delete`] has the same result as for this set or sorted set. It is good for nothing else.
+#[must_use]
+pub fn reduced_for_delete(record: Record) -> Record {
+    if let State::Live(live) = &record.state {
+        let Some((kind, elements)) = CollectionKind::decode(live) else { return record };
+        // All members have the record's version.
+        return Record::live(record.version, kind.encode(elements.into_iter().take(1), live.expires_at));
+    }
+    let mut is_same_kind = false;
+    let reduced = Record::changed(Some(record.clone()), |object| {
+        let kind = object.collection_kind();
+        let seen = Deletion { latest: None, received: object.writers().collect() };
+        // One member stays, so that the key still exists.
+        let has_member = Cell::new(false);
+        let is_first_member = |of, is_live: bool| is_live && Some(of) == kind && !has_member.replace(true);
+        object.elements = object.elements.filtered(&|of, dot, is_live| !seen.removes(Some(of), dot) || is_first_member(of, is_live));
+        is_same_kind = object.collection_kind() == kind;
+    });
+    if is_same_kind { reduced } else { record }
 }
 
 impl RedisObject {

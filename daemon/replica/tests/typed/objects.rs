@@ -76,9 +76,12 @@ impl Replicas {
 
     fn delete(&mut self, node: usize) {
         let stamp = self.stamp(node);
-        let held = Some(self.records[node].clone());
-        self.records[node] =
-            if self.is_format_4 { internal::delete(held, &stamp, Hlc::ZERO, Received::default) } else { Record::tombstone(stamp.version) };
+        let held = self.records[node].clone();
+        let delete = |held| internal::delete(Some(held), &stamp, Hlc::ZERO, Received::default);
+        if self.is_format_4 && self.collection(node).is_some_and(|(kind, _)| kind != CollectionKind::Hash) {
+            assert_eq!(delete(internal::reduced_for_delete(held.clone())), delete(held.clone()));
+        }
+        self.records[node] = if self.is_format_4 { delete(held) } else { Record::tombstone(stamp.version) };
     }
 
     fn stamp(&mut self, node: usize) -> EditStamp {
@@ -483,4 +486,16 @@ fn m3_an_object_keeps_its_bytes_in_cluster_format_3() {
     replicas.edit(2, Edit::Remove(text("count")));
     replicas.converge();
     assert_eq!(encoded(&replicas.records[0]).iter().map(|byte| format!("{byte:02x}")).collect::<String>(), PINNED);
+}
+
+#[test]
+fn a_plain_collection_is_deleted_alike_when_it_is_reduced() {
+    let stamp = EditStamp { version: version(9, 2), now: WallMicros(0), stable: Hlc::ZERO, settled: Hlc::ZERO };
+    let delete = |held| internal::delete(Some(held), &stamp, Hlc::ZERO, Received::default);
+    for kind in [Set, SortedSet] {
+        let whole = Record::live(version(5, 1), kind.encode((0..100).map(|number| (text(number), text(number))), None));
+        let reduced = internal::reduced_for_delete(whole.clone());
+        assert!(reduced.bytes() < whole.bytes() / 10);
+        assert_eq!(delete(reduced), delete(whole));
+    }
 }

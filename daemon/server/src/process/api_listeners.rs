@@ -12,7 +12,7 @@ use isochrone_node::Node;
 use isochrone_resp::{RedisListener, RedisOptions, RedisService};
 
 use super::settings::edge_limits;
-use super::sockets::ListeningSockets;
+use super::sockets::{API_HTTP3_KEY, ListeningSockets};
 
 /// The listeners that applications connect to.
 pub(super) struct ApiListeners {
@@ -39,16 +39,21 @@ impl ApiListeners {
         if settings.http.http3
             && let Some(tls) = tls
         {
-            const KEY: &str = "http.listen over UDP, for HTTP/3 (disable it with `http.http3 = false`)";
             // The port may have been chosen by the system.
             let address = http.address();
-            for socket in sockets.udp(address).context(KEY)? {
+            for socket in sockets.udp(address).context(API_HTTP3_KEY)? {
                 let options = Http3Options { address, threads, tls: Arc::clone(tls), limits: options.limits.clone() };
-                http3.push(Http3Listener::start_shared(socket, options, api.clone()).context(KEY)?);
+                http3.push(Http3Listener::start_shared(socket, options, api.clone()).context(API_HTTP3_KEY)?);
             }
             http.advertise_http3(Some(address.port()));
         }
         Ok(Self { http, http3, redis })
+    }
+
+    /// Takes the Redis listener, and returns a future that ends when it has no connection left. See
+    /// [`RedisListener::drain_to_command_boundary`].
+    pub(super) fn drain_redis(&mut self, within: Duration) -> impl Future + use<> {
+        join_all(self.redis.take().map(|listener| listener.drain_to_command_boundary(within)))
     }
 
     /// Finishes the requests in flight. Returns how many connections were closed at the timeout.

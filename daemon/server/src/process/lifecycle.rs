@@ -11,7 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::ShutdownReason;
+use super::shutdown::ShutdownReason;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The stop timeout requested from systemd at each poll. It equals the unit's `TimeoutStopSec`, so that draining still gets the full time.

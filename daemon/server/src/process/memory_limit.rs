@@ -1,24 +1,48 @@
 //! The memory that this process may use: the machine's, or less if a control group limits it.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+/// A limit, and the control group that sets it.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct MemoryLimit {
+    bytes: u64,
+    group: Option<PathBuf>,
+}
+
 /// It is read once, so that a reload computes the same defaults.
-pub fn memory_limit_bytes() -> u64 {
-    static LIMIT: OnceLock<u64> = OnceLock::new();
-    *LIMIT.get_or_init(|| {
+fn limit() -> &'static MemoryLimit {
+    static LIMIT: OnceLock<MemoryLimit> = OnceLock::new();
+    LIMIT.get_or_init(|| {
         // The systemd unit hides /proc/meminfo.
         let system = rustix::system::sysinfo();
-        let machine = system.totalram * u64::from(system.mem_unit);
+        let machine = MemoryLimit { bytes: system.totalram * u64::from(system.mem_unit), group: None };
         let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        cgroup_limit(&groups, Path::new("/sys/fs/cgroup")).map_or(machine, |limit| limit.min(machine))
+        cgroup_limit(&groups, Path::new("/sys/fs/cgroup")).filter(|limit| *limit < machine).unwrap_or(machine)
     })
 }
 
+/// The memory that this process may use.
+pub fn memory_limit_bytes() -> u64 {
+    limit().bytes
+}
+
+/// The memory of all processes under that limit which the kernel cannot reclaim. `None` if no control group sets the limit.
+pub(super) fn group_usage_bytes() -> Option<u64> {
+    let stats = fs::read_to_string(limit().group.as_ref()?.join("memory.stat")).ok()?;
+    let names = if statistic(&stats, "anon").is_some() { ["anon", "shmem", "sock"].as_slice() } else { &["total_rss", "total_shmem"] };
+    Some(names.iter().filter_map(|name| statistic(&stats, name)).sum())
+}
+
+fn statistic(stats: &str, name: &str) -> Option<u64> {
+    stats.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+}
+
 /// Returns the lowest limit of the process's groups and their ancestors. `groups` is the text of `/proc/self/cgroup` (cgroups(7)).
-/// In a container, its own group may be mounted as the root, so groups that do not exist are skipped.
-fn cgroup_limit(groups: &str, root: &Path) -> Option<u64> {
+/// In a container, its own group may be mounted as the root, so groups that do not exist are skipped. Version 1 then still reports the
+/// limit of the hidden ancestors.
+fn cgroup_limit(groups: &str, root: &Path) -> Option<MemoryLimit> {
     let mut limits = Vec::new();
     for line in groups.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
@@ -29,11 +53,15 @@ fn cgroup_limit(groups: &str, root: &Path) -> Option<u64> {
             _ => continue,
         };
         for ancestor in Path::new(group.trim_start_matches('/')).ancestors() {
+            let group = mount.join(ancestor);
+            let read = |file: &str| fs::read_to_string(group.join(file)).ok();
             // A group without a limit has the text "max".
-            let read = |file| fs::read_to_string(mount.join(ancestor).join(file)).ok()?.trim().parse::<u64>().ok();
-            limits.extend(files.iter().filter_map(read));
+            let own = files.iter().filter_map(|file| read(file)?.trim().parse::<u64>().ok());
+            let inherited = read("memory.stat").and_then(|stats| statistic(&stats, "hierarchical_memory_limit"));
+            limits.extend(own.chain(inherited).map(|bytes| MemoryLimit { bytes, group: Some(group.clone()) }));
         }
     }
+    // Of equal limits, that of the outermost group comes first.
     limits.into_iter().min()
 }
 
@@ -48,7 +76,7 @@ mod tests {
             fs::create_dir_all(path.parent().expect("it has one")).expect("created");
             fs::write(path, format!("{text}\n")).expect("written");
         }
-        cgroup_limit(groups, root.path())
+        cgroup_limit(groups, root.path()).map(|limit| limit.bytes)
     }
 
     #[test]
@@ -64,5 +92,8 @@ mod tests {
     fn a_container_has_its_limit_at_the_root_in_both_versions() {
         assert_eq!(limit("0::/\n", &[("memory.max", "700")]), Some(700));
         assert_eq!(limit("5:cpu:/docker/a\n4:memory:/docker/a\n0::/\n", &[("memory/memory.limit_in_bytes", "600")]), Some(600));
+        let hidden_parent =
+            [("memory/memory.limit_in_bytes", "9223372036854771712"), ("memory/memory.stat", "rss 1\nhierarchical_memory_limit 500")];
+        assert_eq!(limit("4:memory:/task/a\n", &hidden_parent), Some(500));
     }
 }

@@ -1,4 +1,4 @@
-//! A peer port that can be closed while the mesh still refers to it, so that the next process can bind it.
+//! The mesh's socket. It is shared with replaced processes, and can be closed while the mesh still refers to it.
 
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::SocketAddr;
@@ -8,34 +8,40 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
 use arc_swap::ArcSwapOption;
-use futures_util::future::BoxFuture;
-use isochrone_gossip::Sockets;
+use isochrone_edge::http3::internal::{ProcessTag, SharedUdpSocket};
+use isochrone_gossip::{EmulatedSockets, Sockets};
 use isochrone_ident::lock;
 use quinn::udp::{RecvMeta, Transmit};
-use quinn::{AsyncUdpSocket, Runtime, UdpPoller};
+use quinn::{AsyncUdpSocket, UdpPoller};
 
-/// Wraps the sockets of a network.
+/// Gives the mesh a socket that is bound already.
 pub(super) struct PeerSockets {
-    network: Arc<dyn Sockets>,
-    bound: Mutex<Vec<Arc<ClosableSocket>>>,
+    unopened: Mutex<Option<SharedUdpSocket>>,
+    tag: ProcessTag,
+    emulation: Option<EmulatedSockets>,
+    opened: Mutex<Option<Arc<ClosableSocket>>>,
 }
 
 impl PeerSockets {
-    pub(super) fn new(network: Arc<dyn Sockets>) -> Arc<Self> {
-        Arc::new(Self { network, bound: Mutex::default() })
+    pub(super) fn new(socket: SharedUdpSocket, emulation: Option<EmulatedSockets>) -> Arc<Self> {
+        Arc::new(Self { tag: socket.tag(), unopened: Mutex::new(Some(socket)), emulation, opened: Mutex::default() })
     }
 
-    /// Closes all sockets. They then send and receive nothing.
+    /// Closes this process's copy of the socket. The mesh then sends and receives nothing.
     pub(super) fn close(&self) {
-        for socket in lock(&self.bound).drain(..) {
+        if let Some(socket) = lock(&self.opened).take() {
             socket.inner.store(None);
         }
     }
 }
 
 impl Sockets for PeerSockets {
-    fn bind(&self, address: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        let inner = self.network.bind(address)?;
+    fn bind(&self, _: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>> {
+        let shared = lock(&self.unopened).take().ok_or(ErrorKind::AddrInUse)?;
+        let mut inner = shared.clone().open()?;
+        if let Some(emulation) = &self.emulation {
+            inner = emulation.wrap(inner, shared.socket().try_clone()?)?;
+        }
         let socket = Arc::new(ClosableSocket {
             address: inner.local_addr()?,
             transmit_segments: inner.max_transmit_segments(),
@@ -44,16 +50,12 @@ impl Sockets for PeerSockets {
             inner: ArcSwapOption::from_pointee(inner),
             has_blocked: AtomicBool::new(false),
         });
-        lock(&self.bound).push(Arc::clone(&socket));
+        *lock(&self.opened) = Some(Arc::clone(&socket));
         Ok(socket)
     }
 
-    fn runtime(&self) -> Arc<dyn Runtime> {
-        self.network.runtime()
-    }
-
-    fn resolve(&self, name: &str) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
-        self.network.resolve(name)
+    fn connection_id_prefix(&self) -> &[u8] {
+        &self.tag
     }
 }
 

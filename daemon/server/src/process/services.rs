@@ -1,16 +1,19 @@
 //! Starts the services that the cluster file configures besides the proxy: certificates, JWTs and the audit log.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use isochrone_config::{ClusterSpec, NodeSettings, OriginSpec};
 use isochrone_edge::{AuditLog, AuditRecord, Auth};
 use isochrone_node::{Environment, Node, OriginHook};
+use isochrone_proxy::internal::LAST_REQUEST_WAIT;
 use isochrone_proxy::upstream::{SystemNet, Upstreams};
 use isochrone_proxy::{Proxy, ServiceClient};
 use isochrone_tls::ClusterTls;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::jwt_tokens::JwtTokens;
 use crate::audit::ClusterAudit;
@@ -29,6 +32,9 @@ pub(super) struct ClusterFileHook {
     serves_https: bool,
     /// Whether the daemon has never run with this data directory.
     is_new: bool,
+    /// Until when the previous process accepts requests under the rules that this one has started with.
+    old_rules_until: Option<Instant>,
+    has_activated: AtomicBool,
 }
 
 /// The running services.
@@ -38,7 +44,14 @@ pub(super) struct ClusterServices {
 }
 
 impl ClusterFileHook {
-    pub(super) fn new(settings: &NodeSettings, environment: &Environment, sites: Option<Arc<ProxiedSites>>, auth: &Auth) -> Arc<Self> {
+    pub(super) fn new(
+        settings: &NodeSettings,
+        environment: &Environment,
+        sites: Option<Arc<ProxiedSites>>,
+        auth: &Auth,
+        has_predecessor: bool,
+    ) -> Arc<Self> {
+        let old_rules_until = (has_predecessor && sites.is_some()).then(|| Instant::now() + LAST_REQUEST_WAIT);
         let client = ServiceClient(Arc::new(Upstreams::new(Arc::new(SystemNet::from_system()), environment.seed, Handle::current())));
         let tokens = Arc::new(JwtTokens::new(client.clone(), environment.wall.clone()));
         auth.set_verifier(tokens.clone());
@@ -49,7 +62,9 @@ impl ClusterFileHook {
             client,
             tokens,
             plans: watch::Sender::default(),
-            is_new: !settings.node.data_dir.join(super::COUNCIL_FILE).exists(),
+            is_new: !settings.node.data_dir.join(super::node_start::COUNCIL_FILE).exists(),
+            old_rules_until,
+            has_activated: AtomicBool::new(false),
         })
     }
 
@@ -106,6 +121,12 @@ impl OriginHook for ClusterFileHook {
         // The plan comes after the sites, which say whether a name is on demand.
         let (activated, plan) = (self.origins.activate_sites(spec), CertificatePlan::of(spec, self.serves_https));
         self.plans.send_if_modified(|active| std::mem::replace(active, plan) != *active);
+        // `apply` is confirmed when this returns (M17).
+        if self.has_activated.swap(true, Ordering::Relaxed)
+            && let Some(until) = self.old_rules_until
+        {
+            std::thread::sleep(until.saturating_duration_since(Instant::now()));
+        }
         activated
     }
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use isochrone_config::{AuthMode, NodeSettings};
 use isochrone_council::{CouncilOptions, Timers};
 use isochrone_edge::{EdgeLimits, FileOptions, Grant, Right, Scope, Token};
-use isochrone_gossip::{Bounds, EmulatedSockets, LinkShape, RealSockets, Sockets};
-use isochrone_ident::Region;
+use isochrone_gossip::{Bounds, EmulatedSockets, LinkShape, RealSockets};
+use isochrone_ident::{MemoryAccount, Region};
 use isochrone_node::{EmulatedNetwork, Environment};
 use isochrone_replica::DigestKey;
 use isochrone_store::{Driver, StoreOptions, StrongOptions as StrongStoreOptions};
@@ -22,7 +22,11 @@ const LINE_EXTRA_BYTES: usize = 16 << 10;
 /// The eventual store's options.
 pub(crate) fn store_options(settings: &NodeSettings, environment: &Environment) -> StoreOptions {
     let store = &settings.store;
+    let usual = StoreOptions::new(Driver::Thread, Arc::clone(&environment.wall), Arc::clone(&environment.on_fatal));
+    let account = MemoryAccount::of_process();
     StoreOptions {
+        batch_bytes_max: usual.batch_bytes_max.min(account.limit_bytes() / 128),
+        queue_bytes_max: usual.queue_bytes_max.min(2 * account.buffer_bytes_max()),
         disk_bytes_max: store.disk_bytes.as_u64(),
         evictable_bytes_max: store.evictable_bytes.as_u64(),
         memory_bytes_max: store.memory_bytes.as_u64(),
@@ -33,7 +37,7 @@ pub(crate) fn store_options(settings: &NodeSettings, environment: &Environment) 
         sync_interval: store.sync_interval.duration(),
         seed: environment.seed,
         digest_key: Some(DigestKey::of(&settings.node.cluster)),
-        ..StoreOptions::new(Driver::Thread, Arc::clone(&environment.wall), Arc::clone(&environment.on_fatal))
+        ..usual
     }
 }
 
@@ -53,7 +57,11 @@ pub(crate) fn strong_store_options(settings: &NodeSettings, environment: &Enviro
 /// The mesh's limits and timeouts.
 pub(crate) fn mesh_bounds(settings: &NodeSettings) -> Bounds {
     let peer = &settings.peer;
+    let usual = Bounds::default();
+    let window_bytes_max = |share: u64| u32::try_from(MemoryAccount::of_process().limit_bytes() / share).unwrap_or(u32::MAX);
     Bounds {
+        stream_window_bytes: usual.stream_window_bytes.min(window_bytes_max(128)),
+        connection_window_bytes: usual.connection_window_bytes.min(window_bytes_max(32)),
         idle_timeout: peer.idle_timeout.duration(),
         keep_alive: peer.idle_timeout.duration() / 4,
         backoff_min: peer.reconnect_min.duration(),
@@ -64,7 +72,7 @@ pub(crate) fn mesh_bounds(settings: &NodeSettings) -> Bounds {
         deadline_max: peer.call_deadline.duration(),
         retry_percent: (peer.retry_budget * 100.0).round() as u32,
         gateways: peer.gateways,
-        ..Bounds::default()
+        ..usual
     }
 }
 
@@ -119,16 +127,15 @@ pub(crate) fn known_hosts(settings: &NodeSettings, listen: SocketAddr) -> Option
     is_bounded.then(|| settings.http.hosts.clone().into())
 }
 
-/// Real sockets, wrapped in latency emulation if that is enabled.
-pub(crate) fn sockets(settings: &NodeSettings, seed: u64) -> (Arc<dyn Sockets>, Option<EmulatedNetwork>) {
-    let real = RealSockets::default();
+/// The emulation of latency and its controls, if it is enabled.
+pub(crate) fn emulation(settings: &NodeSettings, seed: u64) -> Option<(EmulatedSockets, EmulatedNetwork)> {
     if !settings.emulation.enabled {
-        return (Arc::new(real), None);
+        return None;
     }
-    let (sockets, emulation) = EmulatedSockets::new(real, seed, EMULATED_BYTES_MAX);
+    let (sockets, emulation) = EmulatedSockets::new(RealSockets::default(), seed, EMULATED_BYTES_MAX);
     let network = EmulatedNetwork::new(emulation);
     network.lay(links(settings));
-    (Arc::new(sockets), Some(network))
+    Some((sockets, network))
 }
 
 /// The emulated links: address, region, and delay and loss.
@@ -318,10 +325,10 @@ mod tests {
         ("http.http3", "if settings.http.http3"),
         ("http.threads", "threads = settings.http.threads"),
         ("peer.threads", "background_threads(loaded.settings.peer.threads)"),
-        ("http.tls.cert", "tls(settings.http.tls.as_ref(), "),
+        ("http.tls.cert", "settings.http.tls.as_ref().map(load)"),
         ("http.tls.key", "files.key.clone()"),
         ("admin.listen", "address: settings.admin.listen"),
-        ("admin.tls.cert", "tls(settings.admin.tls.as_ref(), "),
+        ("admin.tls.cert", "settings.admin.tls.as_ref().map(load)"),
         ("admin.tls.key", "files.key.clone()"),
         ("peer.listen", "listen: settings.peer.listen"),
         ("peer.advertise", "advertise: settings.peer.advertise.clone().or_else("),
@@ -329,7 +336,7 @@ mod tests {
         ("peer.cert", "certificate: files.cert"),
         ("peer.key", "key: files.key"),
         ("auth.mode", "settings.auth.mode =="),
-        ("auth.token", "settings::tokens(&settings.auth.token)"),
+        ("auth.token", "set_of_machine(&settings.auth.token)"),
         ("log.filter", "EnvFilter::try_new(&settings.log.filter)"),
         ("log.format", "match settings.log.format"),
         ("emulation.enabled", "if !settings.emulation.enabled"),
@@ -443,6 +450,10 @@ mod tests {
             own,
             sites[0],
             sites[1],
+            include_str!("daemon.rs"),
+            include_str!("live_settings.rs"),
+            include_str!("tokens.rs"),
+            include_str!("node_start.rs"),
             include_str!("lifecycle.rs"),
             include_str!("shutdown.rs"),
             include_str!("api_listeners.rs"),

@@ -2,10 +2,13 @@
 
 use std::io::{self, Stderr, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use sd_notify::NotifyState;
 use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
+
+pub(super) const WATCHDOG_INTERVAL: Duration = Duration::from_secs(5);
 
 static IS_DETACHED: AtomicBool = AtomicBool::new(false);
 
@@ -17,6 +20,14 @@ pub fn detach() {
 pub(super) fn notify(states: &[NotifyState<'_>]) {
     if !IS_DETACHED.load(Ordering::Acquire) {
         let _ = sd_notify::notify(states);
+    }
+}
+
+/// Notifies the watchdog until it is cancelled.
+pub(super) async fn feed_watchdog() {
+    loop {
+        notify(&[NotifyState::Watchdog]);
+        tokio::time::sleep(WATCHDOG_INTERVAL).await;
     }
 }
 

@@ -1,6 +1,5 @@
 //! Starts the proxy's listeners from the settings.
 
-use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +19,7 @@ use isochrone_proxy::{ClientInfo, Proxy, RequestBody, ResponseBody};
 use isochrone_tls::{CertificateStore, ClusterTls, UnknownName};
 
 use super::ProxiedSites;
-use crate::process::sockets::ListeningSockets;
+use crate::process::sockets::{ListeningSockets, SITE_HTTP3_KEY};
 use crate::traces::{RequestSpans, TracedProxy};
 
 /// How often the certificate files are checked for changes.
@@ -96,12 +95,11 @@ impl SiteListeners {
             if proxy.http3
                 && let Some(tls) = tls
             {
-                const KEY: &str = "proxy.listen over UDP, for HTTP/3 (disable it with `proxy.http3 = false`)";
                 let address = listener.address();
-                for socket in udp_sockets(sockets, address).context(KEY)? {
+                for socket in udp_sockets(sockets, address).context(SITE_HTTP3_KEY)? {
                     let gate = Gate::new(handler.clone(), Arc::clone(&tls), limits(settings));
                     let options = Http3Options { address, threads: proxy.threads, tls: Arc::clone(&tls), limits: http3_limits(proxy) };
-                    listeners.http3.push(Http3Listener::start_shared(socket, options, gate).context(KEY)?);
+                    listeners.http3.push(Http3Listener::start_shared(socket, options, gate).context(SITE_HTTP3_KEY)?);
                     listener.advertise_http3(Some(address.port()));
                 }
             }
@@ -135,6 +133,10 @@ impl RequestHandler for PurgeOnlyHandler {
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("PURGE, BAN"));
         Box::pin(std::future::ready(response))
     }
+
+    fn is_replaced(&self) -> bool {
+        RequestHandler::is_replaced(&self.0)
+    }
 }
 
 /// The sockets for HTTP/3.
@@ -142,8 +144,8 @@ impl RequestHandler for PurgeOnlyHandler {
 /// A socket unit without `ListenDatagram` leaves the daemon no way to bind a privileged UDP port. The sites are then served over TCP only.
 fn udp_sockets(sockets: &mut ListeningSockets, address: SocketAddr) -> Result<Vec<SharedUdpSocket>, ListenError> {
     match sockets.udp(address) {
-        Err(ListenError::Bind { reason, .. }) if sockets.is_activated(address) && reason.kind() == ErrorKind::PermissionDenied => {
-            tracing::warn!(%reason, "HTTP/3 is off: add ListenDatagram={address} to isochrone.socket, or set `proxy.http3 = false`");
+        Err(error) if sockets.is_beyond_socket_unit(address, &error) => {
+            tracing::warn!(%error, "HTTP/3 is off: add ListenDatagram={address} to isochrone.socket, or set `proxy.http3 = false`");
             Ok(Vec::new())
         }
         bound => bound,
@@ -163,14 +165,22 @@ pub fn check_certificates(tls: &ProxyTls) -> anyhow::Result<()> {
     Certificates::load(sources(tls)).map(drop).context("proxy.tls")
 }
 
-/// Loads the sites' certificates. A bad file costs only its own names, unless nothing else could be served.
+/// Reads the sites' certificates, and returns the errors of bad files. Such a file costs only its own names, unless nothing else could be
+/// served.
+pub(super) fn read_certificates(
+    settings: &NodeSettings,
+    cluster: Option<Arc<ClusterTls>>,
+) -> anyhow::Result<(Arc<CertificateStore>, Vec<String>)> {
+    let (store, mut errors) = CertificateStore::load(sources(&settings.proxy.tls), UnknownName::Abort, cluster);
+    if !settings.certificates.acme && store.in_files().is_empty() && !errors.is_empty() {
+        return Err(errors.remove(0)).context("proxy.tls");
+    }
+    Ok((store, errors.iter().map(ToString::to_string).collect()))
+}
+
 fn load_certificates(sites: &ProxiedSites, settings: &NodeSettings, cluster: &Arc<ClusterTls>) -> anyhow::Result<Arc<Certificates>> {
-    let (store, errors) = CertificateStore::load(sources(&settings.proxy.tls), UnknownName::Abort, Some(Arc::clone(cluster)));
-    let is_unusable = !settings.certificates.acme && store.in_files().is_empty();
+    let (store, errors) = read_certificates(settings, Some(Arc::clone(cluster)))?;
     for error in errors {
-        if is_unusable {
-            return Err(error).context("proxy.tls");
-        }
         tracing::warn!(%error, "cannot load a certificate; its names are not served until the file is repaired");
     }
     let _ = sites.certificates.set(Arc::clone(&store));

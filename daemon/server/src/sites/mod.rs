@@ -31,6 +31,7 @@ use rustls::pki_types::UnixTime;
 use tokio::net::UnixStream;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 
 use crate::audit::ClusterAudit;
 
@@ -68,17 +69,27 @@ pub(crate) struct ProxiedSites {
 }
 
 impl ProxiedSites {
+    /// Opens what the proxy needs and a running daemon does not hold. Returns the access log.
+    pub(crate) fn prepare(settings: &NodeSettings) -> anyhow::Result<Option<AccessLog>> {
+        if settings.proxy.listen.is_none() {
+            return Ok(None);
+        }
+        if settings.has_proxy_tls() {
+            listen::read_certificates(settings, None)?;
+        }
+        log_options(&settings.proxy, settings.node.region.as_str()).map(AccessLog::start).transpose().context("proxy.log")
+    }
+
     /// Creates the proxy from the settings, without listeners. Returns `None` if `proxy.listen` is not set.
     ///
     /// # Errors
-    /// If the access log cannot be opened or `proxy.to` is invalid.
-    pub(crate) fn new(settings: &NodeSettings, environment: &Environment) -> anyhow::Result<Option<Arc<Self>>> {
+    /// If `proxy.to` is invalid.
+    pub(crate) fn new(settings: &NodeSettings, environment: &Environment, log: Option<AccessLog>) -> anyhow::Result<Option<Arc<Self>>> {
         let proxy = &settings.proxy;
         if proxy.listen.is_none() {
             return Ok(None);
         }
         let region = settings.node.region.to_string();
-        let log = log_options(proxy, &region).map(AccessLog::start).transpose().context("proxy.log")?;
         let ledger = Arc::new(Ledger::new(log));
         let sites = Self {
             proxy: Proxy::new(ProxyParts {
@@ -108,7 +119,7 @@ impl ProxiedSites {
 
     /// Connects the cache to the node's cluster, and holds requests until the cluster's sites are active (M13). With `startup`,
     /// those are that file's, and `on_failure` is called if it is refused. `previous_cache` brings the entries of the process that this one
-    /// replaces.
+    /// replaces. Returns the task that reads it.
     ///
     /// # Errors
     /// If the store cannot be read.
@@ -119,16 +130,12 @@ impl ProxiedSites {
         startup: Option<(StartupFile, Arc<ClusterAudit>)>,
         previous_cache: Option<UnixStream>,
         on_failure: impl FnOnce(String) + Send + 'static,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Option<JoinHandle<()>>> {
         self.proxy.join(node.cache_parts(cluster_options(settings))?);
         self.proxy.hold_requests();
         report_daemon_health(&self.proxy, SiteDaemon { node: node.clone(), sites: Arc::downgrade(self) });
         let (loaded, is_loaded) = oneshot::channel();
-        if let Some(stream) = previous_cache {
-            tokio::spawn(take_over_cache(Proxy::clone(&self.proxy), stream, loaded));
-        } else {
-            drop(loaded);
-        }
+        let relay = previous_cache.map(|stream| tokio::spawn(take_over_cache(Proxy::clone(&self.proxy), stream, Some(loaded))));
         // The site of `proxy.to` needs no cluster.
         let (node, proxy, wait) = (node.clone(), self.proxy.clone(), if self.own.is_some() { OWN_SITE_WAIT } else { Duration::MAX });
         tokio::spawn(async move {
@@ -142,7 +149,12 @@ impl ProxiedSites {
             proxy.release_requests();
             startup.inspect(|(startup, _)| _ = startup.applied.try_send(()));
         });
-        Ok(())
+        Ok(relay)
+    }
+
+    /// Serves the purges and invalidations of an earlier process.
+    pub(crate) fn serve_relay(&self, stream: UnixStream) -> JoinHandle<()> {
+        tokio::spawn(take_over_cache(Proxy::clone(&self.proxy), stream, None))
     }
 
     /// The values of the label `origin` that are in use: the names of the active sites, and the one for requests without a site.

@@ -10,6 +10,7 @@ use isochrone_ident::WallMicros;
 use isochrone_tls::CertificateStore;
 
 use super::messages::CertificateDates;
+use crate::process::api_certificates::active_files;
 
 /// The maximum number of certificates in a report. Those that expire first are kept.
 pub(super) const REPORTED_MAX: usize = 20;
@@ -41,8 +42,9 @@ impl CertificateDates {
 pub(super) fn in_files(settings: &NodeSettings, proxy: Option<&Arc<CertificateStore>>) -> Vec<CertificateDates> {
     let mut files: Vec<(&str, PathBuf)> = Vec::new();
     files.extend(settings.peer.identity().map(|files| ("peer.ca", files.ca)));
-    files.extend(settings.http.tls.clone().map(|files| ("http.tls", files.cert)));
-    files.extend(settings.admin.tls.clone().map(|files| ("admin.tls", files.cert)));
+    for (setting, configured) in [("http.tls", &settings.http.tls), ("admin.tls", &settings.admin.tls)] {
+        files.extend(configured.as_ref().map(|configured| (setting, active_files(configured, &settings.node.data_dir).cert)));
+    }
     let dates_of = |setting: &str, path: &Path, validity| {
         Some(CertificateDates::new(format!("{setting} ({})", path.file_name()?.to_string_lossy().escape_debug()), validity))
     };

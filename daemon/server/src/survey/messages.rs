@@ -23,6 +23,10 @@ pub(crate) enum SurveyRequest {
     Examine,
     /// Requests a [`PortProbe`] of a machine that is about to join.
     Probe { address: String },
+    /// Requests the tokens of the node file. Since 0.6.0.
+    Tokens,
+    /// Revokes one of them. The response says whether there is one, or why it could not be saved. Since 0.6.0.
+    RevokeToken { name: String },
 }
 
 /// What every daemon polls from the others. `/v1/regions` shows all of it but `signing`.

@@ -17,6 +17,7 @@ mod hot_keys;
 mod hour;
 pub mod join;
 mod machine;
+mod machine_tokens;
 pub mod messages;
 pub mod port_probe;
 mod regions;
@@ -30,7 +31,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use isochrone_config::NodeSettings;
 use isochrone_council::Member;
-use isochrone_edge::{ClusterSurvey, EnrollError, HealthLevel, HealthSummary, RegionList, RenderMetrics, ServingState};
+use isochrone_edge::{ClusterSurvey, EnrollError, HealthLevel, HealthSummary, OperatorRefusal, RegionList, RenderMetrics, ServingState};
 use isochrone_ident::{NodeId, WallClock, lock};
 use isochrone_node::{Node, SurveyError};
 use serde::de::DeserializeOwned;
@@ -41,6 +42,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
 use crate::certificates::{CertificateProblem, ManagedCertificates};
+use crate::process::tokens::DaemonTokens;
 use crate::sites::ProxiedSites;
 use hour::{POINT_SECONDS, RequestTotals};
 use messages::{DaemonReport, DaemonSummary, SurveyRequest};
@@ -57,6 +59,7 @@ pub(crate) struct SurveySources {
     pub(crate) node: Node,
     pub(crate) settings: NodeSettings,
     pub(crate) metrics: RenderMetrics,
+    pub(crate) tokens: Arc<DaemonTokens>,
     pub(crate) sites: Option<Arc<ProxiedSites>>,
     pub(crate) certificates: Arc<ManagedCertificates>,
     pub(crate) wall: WallClock,
@@ -265,5 +268,13 @@ impl ClusterSurvey for DaemonSurvey {
 
     fn prepare_join<'a>(&'a self, body: &'a [u8]) -> BoxFuture<'a, Result<Value, EnrollError>> {
         Box::pin(async { Ok(json!(self.plan_join(body).await?)) })
+    }
+
+    fn machine_tokens(&self) -> BoxFuture<'_, Value> {
+        Box::pin(self.list_machine_tokens())
+    }
+
+    fn revoke_machine_token<'a>(&'a self, node: NodeId, name: &'a str) -> BoxFuture<'a, Result<(), OperatorRefusal>> {
+        Box::pin(self.revoke_token_at(node, name))
     }
 }

@@ -20,6 +20,8 @@ impl DaemonSurvey {
                 let settings = &self.sources.settings;
                 encode(&port_probe::probe(settings.peer.listen.ip(), None, address, settings.survey.timeout.duration() / 2).await)
             }
+            SurveyRequest::Tokens => encode(&self.sources.tokens.of_machine()),
+            SurveyRequest::RevokeToken { name } => encode(&self.sources.tokens.revoke(&name).map_err(|error| error.to_string())),
             SurveyRequest::Examine => encode(&self.report_with_measurements().await?),
         })
     }

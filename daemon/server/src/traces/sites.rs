@@ -44,4 +44,8 @@ impl RequestHandler for TracedProxy {
     fn accepts_authorization(&self) -> bool {
         self.proxy.accepts_authorization()
     }
+
+    fn is_replaced(&self) -> bool {
+        RequestHandler::is_replaced(&self.proxy)
+    }
 }

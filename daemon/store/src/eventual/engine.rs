@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::bulk_write::write_rows;
 use super::frames::{self, LEGACY_LAYOUT, layout_for};
-use super::layers::RowLayer;
+use super::layers::{RowLayer, RowLayers};
 use super::shared::EventualShared;
 use super::tables::{BaseTables, FORMAT, FORMAT_ROW, MARK_ROW, META, RowTable};
 use super::write_set::Changed;
@@ -20,6 +20,7 @@ use crate::disk::DiskHealth;
 use crate::log::checkpoint::{CheckpointTables, StorageFailure};
 use crate::log::file::StoreFile;
 use crate::log::layout::FileLayout;
+use crate::log::reserve::DiskReserve;
 use crate::log::wal::{LogMark, ReplayError, WriteAheadLog};
 use crate::{Driver, Medium, OpenError, StoreOptions};
 
@@ -37,7 +38,7 @@ pub(crate) struct EventualEngine {
 }
 
 impl EventualEngine {
-    /// Opens or creates the store and replays its WAL. Also returns the WAL, positioned at the start of a segment.
+    /// Opens or creates the store. Also returns its WAL, for [`Self::replay`].
     pub(crate) fn open(medium: Medium, options: &StoreOptions) -> Result<(Self, WriteAheadLog), OpenError> {
         refuse_older(&medium)?;
         medium.create_atomically(|new| Self::open_existing(new, options).map(drop))?;
@@ -57,29 +58,36 @@ impl EventualEngine {
         let mark = prepare(&database, &medium, LogMark::first(options.seed))?;
         let mut wal = WriteAheadLog::new(parts.log(), parts.layout, mark);
         let engine = Self { medium, parts, health, cache_bytes, database: Some(database) };
-        engine.replay_wal(&mut wal, options.seed)?;
         if matches!(engine.medium, Medium::File(_)) {
             wal.enable_throttling(&engine.health);
         }
         Ok((engine, wal))
     }
 
-    fn replay_wal(&self, wal: &mut WriteAheadLog, seed: u64) -> Result<(), OpenError> {
-        let mut layer = RowLayer::default();
-        wal.replay(|body| frames::read(body, &mut layer).is_some()).map_err(|error| match error {
-            ReplayError::Io(error) => self.medium.refused(&format!("cannot read the write-ahead log: {error}")),
+    /// Returns the tables with the logged rows on top, and the segment whose checkpoint was interrupted, if any.
+    pub(crate) fn replay(&self, wal: &mut WriteAheadLog, seed: u64) -> Result<(RowLayers, Option<EventualSegment>), OpenError> {
+        let mut segments: [RowLayer; 2] = Default::default();
+        let ended = wal.replay(seed, |segment, body| frames::read(body, &mut segments[segment]).is_some());
+        let ended = ended.map_err(|error| match error {
+            ReplayError::Io(error) => self.medium.refused(&format!("cannot replay the write-ahead log: {error}")),
             ReplayError::Damaged(number) => {
                 self.medium.corrupt(&format!("synced frame {number} of the write-ahead log is corrupt: acknowledged writes are lost"))
             }
         })?;
-        if wal.is_at_mark() {
-            return Ok(());
+        let rows: usize = segments.iter().map(RowLayer::rows).sum();
+        if rows > 0 {
+            tracing::info!(medium = %self.medium, rows, "replayed the store's write-ahead log");
         }
-        tracing::info!(medium = %self.medium, rows = layer.rows(), "replaying the store's write-ahead log");
-        // Hold a reader during the commit. Without one, redb reuses pages right after the commit and leaves those writes buffered until the
-        // next commit. Readers would then have to flush them, and wait behind writers.
-        let _reader = self.base().map_err(|error| self.medium.refused(&error.to_string()))?;
-        self.try_commit([&layer], wal.restart(seed)).map_err(|error| self.medium.refused(&error.to_string()))
+        let [first, second] = segments;
+        let mut layers = RowLayers::over(self.base().map_err(|error| self.medium.refused(&error.to_string()))?);
+        layers.fresh = first;
+        let ended = ended.map(|mark| EventualSegment { checkpointing: layers.begin_checkpoint(), mark, large: None });
+        layers.fresh.absorb(second);
+        Ok((layers, ended))
+    }
+
+    pub(crate) const fn reserve(&self) -> &Arc<DiskReserve> {
+        self.parts.reserve()
     }
 
     /// The I/O failures recorded for the tables.
@@ -267,6 +275,7 @@ fn create(database: &Database, mark: LogMark) -> Result<(), redb::Error> {
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Bound::Unbounded;
     use std::os::unix::fs::FileExt;
 
     use isochrone_ident::WallMicros;
@@ -297,12 +306,14 @@ mod tests {
         for (text, layout) in [("one", LEGACY_LAYOUT), ("two", layout_for(0)), ("three", layout_for(u64::MAX))] {
             let (engine, mut wal) = EventualEngine::open_in(medium.clone(), &options(), layout).expect("opens");
             assert_eq!(engine.parts.layout, LEGACY_LAYOUT);
+            engine.replay(&mut wal, 0).expect("replays");
             let mut frame = new_frame();
             frames::append_row(RowTable::Facts, text.as_bytes(), Some(b"held"), &mut frame);
             wal.append(&mut frame).expect("writes");
         }
-        let (engine, _) = EventualEngine::open(medium, &options()).expect("opens");
-        let facts = engine.base().expect("reads").of(RowTable::Facts).expect("exists").range(..).expect("reads").count();
+        let (engine, mut wal) = EventualEngine::open(medium, &options()).expect("opens");
+        let (layers, _) = engine.replay(&mut wal, 0).expect("replays");
+        let facts = layers.range(RowTable::Facts, (Unbounded, Unbounded)).expect("reads").count();
         assert_eq!(facts, 3);
     }
 
@@ -350,7 +361,8 @@ mod tests {
         // Each frame takes three pages. Zero the second and third frames.
         let file = File::options().write(true).open(&path).expect("opens");
         file.write_all_at(&[0; 6 * 4096], log_at + 3 * 4096).expect("writes");
-        let refused = EventualEngine::open(Medium::File(path), &options()).map(drop);
+        let (engine, mut wal) = EventualEngine::open(Medium::File(path), &options()).expect("opens");
+        let refused = engine.replay(&mut wal, 0).map(drop);
         assert!(matches!(&refused, Err(OpenError::Corrupt { detail, .. }) if detail.contains("frame 2")), "{refused:?}");
     }
 }

@@ -150,6 +150,13 @@ impl CommitJob {
         }
     }
 
+    pub(super) const fn write_set(&self) -> Option<&WriteSet> {
+        match self {
+            Self::Write { set, .. } => Some(set),
+            _ => None,
+        }
+    }
+
     /// The writes that the job may make.
     pub(super) fn entries(&self) -> impl Iterator<Item = &Placed> {
         let (written, replaced) = match self {

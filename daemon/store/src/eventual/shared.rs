@@ -42,6 +42,8 @@ pub(crate) struct EventualShared {
     pub(crate) may_cache: AtomicBool,
     /// Whether to migrate the tables' evictable keys even before the cache is used.
     pub(crate) wants_migration: AtomicBool,
+    /// Whether the next commit deletes a cache file, because the strong store lacks disk space.
+    pub(crate) wants_disk_space: AtomicBool,
     /// The sequence number up to which the operation log may be trimmed.
     pub(crate) trim_through: AtomicU64,
     pub(crate) queue_bytes: AtomicU64,
@@ -75,6 +77,7 @@ impl EventualShared {
             may_split: AtomicBool::new(true),
             may_cache: AtomicBool::new(true),
             wants_migration: AtomicBool::new(false),
+            wants_disk_space: AtomicBool::new(false),
             trim_through: AtomicU64::new(0),
             queue_bytes: AtomicU64::new(0),
             evictions: Mutex::default(),

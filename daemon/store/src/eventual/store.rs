@@ -11,9 +11,9 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::cache::{CacheKeeper, CachedRecord};
 use super::committer::EventualCommitter;
-use super::engine::EventualEngine;
+use super::engine::{EventualEngine, EventualSegment};
 use super::job::{CommitJob, CommitListener, ForgottenRecord, QueuePermit};
-use super::layers::{RowLayers, RowView};
+use super::layers::RowView;
 use super::memory::BorrowedName;
 use super::parts::{self, Checked};
 use super::shared::EventualShared;
@@ -48,22 +48,24 @@ impl Store {
         options.check()?;
         let name = medium.to_string();
         let refused = |detail: String| OpenError::Disk { medium: name.clone(), detail };
-        let (engine, wal) = EventualEngine::open(medium.clone(), &options)?;
-        let layers = RowLayers::over(engine.base().map_err(|error| refused(error.to_string()))?);
+        let (engine, mut wal) = EventualEngine::open(medium.clone(), &options)?;
+        let (layers, interrupted) = engine.replay(&mut wal, options.seed)?;
         let state = CommitterState::read(&layers)
             .map_err(|error| refused(error.to_string()))?
             .map_err(|_| medium.corrupt("the stored totals fail their checksum"))?;
         let memory_bytes_max = options.tier_bytes_max();
         let shared = Arc::new(EventualShared::new(medium, layers, &options));
-        let keeper = CacheKeeper::open(Arc::clone(&shared.cache), &shared.medium, &shared.layers(), &options)?;
+        // Cache files leave this much of the volume to data that cannot be evicted.
+        let margin_bytes = 2 * engine.reserve().base_bytes();
+        let keeper = CacheKeeper::open(Arc::clone(&shared.cache), &shared.medium, margin_bytes, &shared.layers(), &options)?;
         shared.publish(&state.ledger, engine.health().syncs(), Slot::all().map(|slot| (slot, state.slots.totals(slot))));
         let (queue, jobs) = mpsc::channel(options.queue_max);
         let (driver, queue_bytes_max, digest_key) = (options.driver, options.queue_bytes_max, options.digest_key);
         let durable_bytes_max = options.durable_bytes_max();
         let committer = EventualCommitter::new(engine, wal, state, keeper, Arc::clone(&shared), options, jobs);
         match driver {
-            Driver::Thread => start_thread(committer).map_err(|error| refused(error.to_string()))?,
-            Driver::Task { .. } => drop(tokio::spawn(committer.run())),
+            Driver::Thread => start_thread(committer, interrupted).map_err(|error| refused(error.to_string()))?,
+            Driver::Task { .. } => drop(tokio::spawn(committer.run(interrupted))),
         }
         Ok(Self { shared, queue, queue_bytes_max, memory_bytes_max, durable_bytes_max, digest_key })
     }
@@ -326,8 +328,8 @@ impl Store {
     }
 }
 
-fn start_thread(committer: EventualCommitter) -> std::io::Result<()> {
+fn start_thread(committer: EventualCommitter, interrupted: Option<EventualSegment>) -> std::io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-    thread::Builder::new().name("store".to_owned()).spawn(move || runtime.block_on(committer.run()))?;
+    thread::Builder::new().name("store".to_owned()).spawn(move || runtime.block_on(committer.run(interrupted)))?;
     Ok(())
 }

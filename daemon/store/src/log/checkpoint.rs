@@ -81,6 +81,11 @@ impl<T: CheckpointTables> CheckpointRunner<T> {
         matches!(self.stage, CheckpointStage::DiskFull(..))
     }
 
+    /// Whether a checkpoint is running, so that [`Self::progress`] returns without waiting for disk space.
+    pub(crate) const fn is_running(&self) -> bool {
+        self.is_in_progress() && !self.is_waiting_for_space()
+    }
+
     /// Returns the tables, unless a checkpoint is in progress.
     pub(crate) const fn idle(&mut self) -> Option<&mut T> {
         match &mut self.stage {

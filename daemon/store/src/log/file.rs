@@ -1,5 +1,6 @@
 //! The single file that holds both the WAL and the tables, so that neither can be lost without the other.
 
+use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,7 +10,10 @@ use redb::{BackendError, Builder, Database, DatabaseError, StorageBackend};
 
 use super::direct::{DirectFile, is_refused};
 use super::layout::{FileLayout, PAGE_BYTES};
-use crate::disk::{DiskHealth, WatchedBackend, open_file};
+use super::reserve::DiskReserve;
+use crate::disk::{DiskHealth, WatchedBackend, is_full, open_file};
+use crate::sim_disk::SimDirectory;
+use crate::volume::allocate;
 use crate::{Medium, OpenError};
 
 /// Two handles to one file, for the WAL and for the tables. They use separate descriptors, because the OS reports a failed sync once per
@@ -17,6 +21,7 @@ use crate::{Medium, OpenError};
 #[derive(Debug)]
 pub(crate) struct StoreFile {
     log: Arc<dyn StorageBackend>,
+    blocks: Arc<FileBlocks>,
     /// `None` for a simulated disk.
     path: Option<PathBuf>,
     /// The tables' part of the file, with offsets relative to its start.
@@ -30,15 +35,17 @@ impl StoreFile {
     /// stays locked against other processes until this is dropped.
     pub(crate) fn open(medium: &Medium, new: FileLayout, earlier: FileLayout) -> Result<Self, OpenError> {
         let refused = |error: io::Error| medium.refused(&error.to_string());
-        let (log, tables) = match medium {
+        let (log, tables, blocks) = match medium {
             Medium::File(path) => {
                 let file = open_file(path).map_err(refused)?;
                 file.try_lock().map_err(|_| OpenError::InUse { medium: medium.to_string() })?;
                 let other = open_file(path).map_err(refused)?;
-                (backend(file), backend(other))
+                let blocks = FileBlocks::Real(open_file(path).map_err(refused)?);
+                (backend(file), backend(other), blocks)
             }
             Medium::Simulated(disk) => {
-                (Arc::new(disk.backend()) as Arc<dyn StorageBackend>, Arc::new(disk.backend()) as Arc<dyn StorageBackend>)
+                let handle = || Arc::new(disk.backend()) as Arc<dyn StorageBackend>;
+                (handle(), handle(), FileBlocks::Simulated(disk.directory()))
             }
         };
         let path = if let Medium::File(path) = medium { Some(path.clone()) } else { None };
@@ -57,12 +64,22 @@ impl StoreFile {
         if is_truncated(layout.tables_at()) {
             return Err(no_store());
         }
-        Ok(Self { log, path, tables: FileTail { inner: tables, from: layout.tables_at() }, layout })
+        let tables = FileTail { inner: tables, from: layout.tables_at(), reserve: Arc::new(DiskReserve::open(medium)) };
+        Ok(Self { log, blocks: Arc::new(blocks), path, tables, layout })
+    }
+
+    pub(crate) const fn reserve(&self) -> &Arc<DiskReserve> {
+        &self.tables.reserve
     }
 
     /// Returns the WAL's handle to the file.
     pub(crate) fn log(&self) -> LogFile {
-        LogFile { backend: Arc::clone(&self.log), direct: self.path.as_deref().and_then(DirectFile::open) }
+        LogFile {
+            backend: Arc::clone(&self.log),
+            direct: self.path.as_deref().and_then(DirectFile::open),
+            blocks: Arc::clone(&self.blocks),
+            reserve: Arc::clone(self.reserve()),
+        }
     }
 
     /// Opens or creates the tables, with `cache_bytes` of page cache. Their I/O failures are recorded in `health`.
@@ -73,11 +90,20 @@ impl StoreFile {
     }
 }
 
+/// The handle through which the file's blocks are allocated.
+#[derive(Debug)]
+enum FileBlocks {
+    Real(File),
+    Simulated(SimDirectory),
+}
+
 /// A file whose writes are durable when they return.
 #[derive(Debug)]
 pub(crate) struct LogFile {
     backend: Arc<dyn StorageBackend>,
     direct: Option<DirectFile>,
+    blocks: Arc<FileBlocks>,
+    pub(crate) reserve: Arc<DiskReserve>,
 }
 
 impl LogFile {
@@ -95,13 +121,26 @@ impl LogFile {
         self.direct.as_ref().map_or(at, |direct| direct.next_written(at))
     }
 
-    /// Writes whole pages to preallocate them. They need not be durable, because they are overwritten before use.
+    /// Allocates a range. Returns `false` if the disk is full. Any other failure is left for the write to report.
+    pub(crate) fn allocate(&self, at: u64, bytes: u64) -> bool {
+        let allocated = match &*self.blocks {
+            FileBlocks::Real(file) => allocate(file, at, bytes),
+            FileBlocks::Simulated(directory) => directory.allocate(at, bytes),
+        };
+        !allocated.is_err_and(|error| is_full(&error))
+    }
+
+    /// Writes whole pages of zeros. They need not be durable, because they are overwritten before use.
     pub(crate) fn prepare(&mut self, at: u64, pages: &[u8]) -> io::Result<()> {
         if let Some(written) = self.write_directly(at, pages) { written } else { Ok(self.backend.write(at, pages)?) }
     }
 
-    /// Writes whole pages and syncs them. If the disk is full, some may be missing.
+    /// Writes whole pages and syncs them. If the disk is full and the reserve is used up, some may be missing.
     pub(crate) fn write(&mut self, at: u64, pages: &[u8]) -> io::Result<()> {
+        Arc::clone(&self.reserve).write(pages.len(), || self.write_and_sync(at, pages))
+    }
+
+    fn write_and_sync(&mut self, at: u64, pages: &[u8]) -> io::Result<()> {
         if let Some(written) = self.write_directly(at, pages) {
             return written;
         }
@@ -121,7 +160,7 @@ impl LogFile {
     }
 }
 
-fn backend(file: std::fs::File) -> Arc<dyn StorageBackend> {
+fn backend(file: File) -> Arc<dyn StorageBackend> {
     Arc::new(FileBackend::new(file))
 }
 
@@ -130,6 +169,7 @@ fn backend(file: std::fs::File) -> Arc<dyn StorageBackend> {
 struct FileTail {
     inner: Arc<dyn StorageBackend>,
     from: u64,
+    reserve: Arc<DiskReserve>,
 }
 
 impl StorageBackend for FileTail {
@@ -150,6 +190,6 @@ impl StorageBackend for FileTail {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
-        self.inner.write(self.from + offset, data)
+        Ok(self.reserve.write(data.len(), || Ok(self.inner.write(self.from + offset, data)?))?)
     }
 }

@@ -4,4 +4,5 @@ pub(crate) mod checkpoint;
 pub(crate) mod direct;
 pub(crate) mod file;
 pub(crate) mod layout;
+pub(crate) mod reserve;
 pub(crate) mod wal;

@@ -14,7 +14,10 @@
 //!
 //! Recovery replays frames until it meets an invalid one. A frame is written only after its predecessor was synced. So if a later frame of
 //! these segments is valid, the invalid one was damaged after it was acknowledged, and the store refuses to open. Damage to the very last
-//! frame looks like an unfinished write, which is why rows are checkpointed soon.
+//! frame looks like an unfinished write, which is why rows are checkpointed soon. The log continues after the last valid frame, so opening a
+//! store needs no disk space.
+//!
+//! The start of each half is allocated in advance. On a full disk a segment ends where its allocated blocks do.
 
 use std::io;
 use std::sync::Arc;
@@ -140,7 +143,8 @@ pub(crate) struct WriteAheadLog {
     at: u64,
     /// The checksum of the segment's last frame, or the salt if it has no frame yet.
     previous: u64,
-    /// How much of each half this process knows to be allocated.
+    /// How much of each half this process knows to be allocated, and to have been written.
+    allocated: [u64; 2],
     prepared: [u64; 2],
     /// The throttle for checkpoint writes. `None` if they are never throttled.
     tables: Option<Arc<DiskHealth>>,
@@ -152,19 +156,38 @@ pub(crate) struct WriteAheadLog {
 
 impl WriteAheadLog {
     /// Creates a log that continues after `mark`, the tables' checkpoint mark.
-    pub(crate) const fn new(file: LogFile, layout: FileLayout, mark: LogMark) -> Self {
-        Self {
+    pub(crate) fn new(file: LogFile, layout: FileLayout, mark: LogMark) -> Self {
+        let mut wal = Self {
             file,
             layout,
             mark,
             number: mark.number,
             at: 0,
             previous: mark.salt,
+            allocated: [0; 2],
             prepared: [0; 2],
             tables: None,
             is_memory_short: false,
             is_overdue: [false; 2],
+        };
+        for half in [0, 1] {
+            wal.allocate(half, wal.file.reserve.base_bytes() / 4);
         }
+        wal
+    }
+
+    /// Allocates a half up to `end`. Returns `false` if the disk is full.
+    fn allocate(&mut self, half: u8, end: u64) -> bool {
+        let from = self.allocated[usize::from(half)];
+        if end <= from {
+            return true;
+        }
+        let to = end.next_multiple_of(AHEAD_BYTES).min(self.layout.half_bytes);
+        let has_space = self.file.allocate(self.base_of(half) + from, to - from);
+        if has_space {
+            self.allocated[usize::from(half)] = to;
+        }
+        has_space
     }
 
     /// Enables throttling. A checkpoint is throttled while the next segment has used less than a quarter of its half and of its memory
@@ -208,9 +231,14 @@ impl WriteAheadLog {
         pages(frame.len()) <= self.layout.half_bytes
     }
 
-    /// Whether the frame fits in the current segment.
-    pub(crate) const fn fits(&self, frame: &[u8]) -> bool {
-        self.at + pages(frame.len()) <= self.layout.half_bytes
+    /// Whether a frame of this size fits in the current segment, if need be with blocks from the reserve.
+    pub(crate) const fn fits(&self, frame_bytes: usize) -> bool {
+        self.at + pages(frame_bytes) <= self.layout.half_bytes
+    }
+
+    /// Allocates the blocks for a frame of this size. Returns `false` if the segment or the disk is full.
+    pub(crate) fn make_space(&mut self, frame_bytes: usize) -> bool {
+        self.fits(frame_bytes) && self.allocate(self.mark.half, self.at + pages(frame_bytes))
     }
 
     /// Writes a frame and syncs it. The call can be retried after an error.
@@ -235,13 +263,12 @@ impl WriteAheadLog {
 
     fn write(&mut self, pages: &[u8], end: u64) -> io::Result<()> {
         let base = self.base_of(self.mark.half);
-        let prepared = &mut self.prepared[usize::from(self.mark.half)];
-        if end > *prepared {
-            let ahead = (end + AHEAD_BYTES).min(self.layout.half_bytes);
+        let half = usize::from(self.mark.half);
+        let ahead = (end + AHEAD_BYTES).min(self.layout.half_bytes);
+        if end > self.prepared[half] && self.allocate(self.mark.half, ahead) {
             let zeros = vec![0; usize::try_from(ahead - end).unwrap_or(0)];
-            // If preallocation fails, the disk may still have space for the frame itself.
             if self.file.prepare(base + end, &zeros).is_ok() {
-                *prepared = ahead;
+                self.prepared[half] = ahead;
             }
         }
         self.file.write(base + self.at, pages)
@@ -256,37 +283,44 @@ impl WriteAheadLog {
         self.mark
     }
 
-    /// Discards both halves, for a checkpoint of everything. Returns that checkpoint's mark, which must be committed before the next
-    /// append.
-    pub(crate) fn restart(&mut self, seed: u64) -> LogMark {
-        self.rotate(seed);
-        self.rotate(seed)
-    }
-
-    /// Whether no frame follows the mark.
-    pub(crate) const fn is_at_mark(&self) -> bool {
-        self.number == self.mark.number
-    }
-
-    /// Passes the body of each frame after the mark, from both halves, to `take`, which returns whether the body is valid. If there were
-    /// any frames, call [`Self::restart`] before the next append.
-    pub(crate) fn replay(&mut self, mut take: impl FnMut(&[u8]) -> bool) -> Result<(), ReplayError> {
-        let LogMark { half, salt, next_salt, .. } = self.mark;
-        for (half, salt) in [(half, salt), (1 - half.min(1), next_salt)] {
-            (self.at, self.previous) = (0, salt);
-            while let Some((head, body)) = self.frame_at(half, self.at, salt)? {
-                if head.number != self.number + 1 || head.previous != self.previous {
-                    break;
-                }
-                if !take(&body) {
-                    return Err(ReplayError::Damaged(head.number));
-                }
-                self.at += pages(HEAD_BYTES + body.len());
-                (self.number, self.previous) = (head.number, head.sum);
-            }
-            self.check_rest(half, salt)?;
+    /// Passes the body of each frame after the mark to `take`, with the number of its segment, 0 or 1. `take` returns whether the body is
+    /// valid. If there is a segment 1, this returns the mark for the checkpoint of segment 0, as [`Self::rotate`] does.
+    pub(crate) fn replay(&mut self, seed: u64, mut take: impl FnMut(usize, &[u8]) -> bool) -> Result<Option<LogMark>, ReplayError> {
+        self.replay_segment(|body| take(0, body))?;
+        let Self { mark, number, at, previous, .. } = *self;
+        let ended = self.rotate(seed);
+        self.replay_segment(|body| take(1, body))?;
+        if self.number > number {
+            return Ok(Some(ended));
         }
-        (self.at, self.previous) = (0, self.mark.salt);
+        self.mark = mark;
+        self.at = at;
+        self.previous = previous;
+        Ok(None)
+    }
+
+    fn replay_segment(&mut self, mut take: impl FnMut(&[u8]) -> bool) -> Result<(), ReplayError> {
+        let LogMark { half, salt, .. } = self.mark;
+        let mut last_at = self.at;
+        while let Some((head, body)) = self.frame_at(half, self.at, salt)? {
+            if head.number != self.number + 1 || head.previous != self.previous {
+                break;
+            }
+            if !take(&body) {
+                return Err(ReplayError::Damaged(head.number));
+            }
+            last_at = self.at;
+            self.at += pages(HEAD_BYTES + body.len());
+            self.number = head.number;
+            self.previous = head.sum;
+        }
+        self.check_rest(half, salt)?;
+        // The last frame's sync may have failed or never happened. Only writing it again makes it durable.
+        let mut last = vec![0; usize::try_from(self.at - last_at).unwrap_or(0)];
+        if !last.is_empty() {
+            self.file.read(self.base_of(half) + last_at, &mut last)?;
+            self.file.write(self.base_of(half) + last_at, &last)?;
+        }
         Ok(())
     }
 

@@ -42,13 +42,8 @@ impl CheckpointTables for StrongCheckpointer {
         let result = self.commit(segment);
         self.shared.meters.settle_seconds.record(started.elapsed());
         self.shared.meters.settle_rows.record(u32::try_from(segment.rows.len()).unwrap_or(u32::MAX));
-        match &result {
-            Ok(_) => {
-                self.shared.clear_full();
-                self.shared.publish(&self.engine);
-            }
-            Err(StorageFailure::Full(detail)) => self.shared.mark_full(detail),
-            Err(StorageFailure::Fatal(_)) => {}
+        if result.is_ok() {
+            self.shared.publish(&self.engine);
         }
         result
     }

@@ -6,8 +6,8 @@
 //!                                                        the segment ends ──> a thread checkpoints it
 //! ```
 
-use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::select;
@@ -22,6 +22,7 @@ use super::shared::StrongShared;
 use crate::Driver;
 use crate::disk::is_full;
 use crate::log::checkpoint::CheckpointRunner;
+use crate::log::reserve::{CheckpointDebt, DiskReserve};
 use crate::log::wal::WriteAheadLog;
 
 /// The minimum interval between gauge updates.
@@ -30,11 +31,20 @@ const GAUGE_INTERVAL: Duration = Duration::from_secs(1);
 /// then written once, and adjacent rows are written together.
 const LARGE_SEGMENT_BYTES: u64 = 4 << 20;
 const LARGE_SEGMENT_INTERVALS: u32 = 3;
+/// The store accepts new data while the disk has space for the queue and this much more.
+const HEADROOM_BYTES: u64 = 32 << 10;
 
 pub(super) struct StrongCommitter {
     shared: Arc<StrongShared>,
     wal: WriteAheadLog,
     checkpoints: CheckpointRunner<StrongCheckpointer>,
+    /// The checkpoint that the last run left unfinished, until it is started.
+    interrupted: Option<StrongSegment>,
+    reserve: Arc<DiskReserve>,
+    /// The rows of the current segment.
+    segment_rows: u64,
+    /// The segment that was ended last.
+    ended: CheckpointDebt,
     /// The time of the first row in the current segment.
     segment_started: Option<Instant>,
     gauges_updated_at: Instant,
@@ -64,10 +74,21 @@ impl From<String> for CommitterStop {
 }
 
 impl StrongCommitter {
-    pub(super) fn new(engine: StrongEngine, wal: WriteAheadLog, shared: Arc<StrongShared>) -> Self {
-        let needs_cleanup = engine.sums().ledger.stale_keys > 0;
-        let checkpoints = CheckpointRunner::new(StrongCheckpointer { engine, shared: Arc::clone(&shared) }, needs_cleanup);
-        Self { shared, wal, checkpoints, segment_started: None, gauges_updated_at: Instant::now(), has_concurrent_writers: false }
+    pub(super) fn new(engine: StrongEngine, wal: WriteAheadLog, interrupted: Option<StrongSegment>, shared: Arc<StrongShared>) -> Self {
+        let has_replayed = wal.bytes() > 0;
+        let needs_cleanup = engine.sums().ledger.stale_keys > 0 || has_replayed;
+        Self {
+            interrupted,
+            reserve: Arc::clone(engine.reserve()),
+            segment_rows: 0,
+            ended: CheckpointDebt::default(),
+            checkpoints: CheckpointRunner::new(StrongCheckpointer { engine, shared: Arc::clone(&shared) }, needs_cleanup),
+            shared,
+            wal,
+            segment_started: has_replayed.then(Instant::now),
+            gauges_updated_at: Instant::now(),
+            has_concurrent_writers: false,
+        }
     }
 
     /// Commits until the queue is closed or the disk fails.
@@ -90,7 +111,11 @@ impl StrongCommitter {
         if self.shared.is_failed() {
             return Err(CommitterStop::Failed("the store has already failed".to_owned()));
         }
+        if let Some(segment) = self.interrupted.take() {
+            self.checkpoints.begin(segment)?;
+        }
         self.checkpoints.poll().await?;
+        self.reserve_disk_space().await?;
         self.gather();
         let options = &self.shared.options;
         if let Some(group) = self.shared.queue.take(options.group_rows_max, options.group_bytes_max) {
@@ -103,6 +128,30 @@ impl StrongCommitter {
         }
         self.wait().await?;
         Ok(CommitterFlow::Continue)
+    }
+
+    fn debt(&self) -> CheckpointDebt {
+        let ended = if self.checkpoints.is_in_progress() { self.ended } else { self.ended.repaid() };
+        let fresh_bytes = self.shared.memory.fresh_bytes();
+        CheckpointDebt {
+            rows: ended.rows + self.segment_rows,
+            row_bytes: ended.row_bytes + fresh_bytes,
+            stored_bytes: self.shared.stored_bytes(),
+        }
+    }
+
+    /// Reserves space for the queued rows. If the disk is short of it, checkpoints come early, and new data is rejected.
+    async fn reserve_disk_space(&mut self) -> Result<(), CommitterStop> {
+        let added_bytes = self.shared.queue.bytes() + HEADROOM_BYTES;
+        let mut has_space = self.reserve.cover(self.debt(), added_bytes);
+        if !has_space {
+            while self.reserve.is_overdrawn(self.debt()) && !self.checkpoints.is_waiting_for_space() {
+                self.free_wal_space().await?;
+            }
+            has_space = self.reserve.allowance_bytes(self.debt()) >= added_bytes + self.shared.memory.fresh_bytes();
+        }
+        self.shared.set_full(!has_space || self.checkpoints.is_waiting_for_space());
+        Ok(())
     }
 
     /// Lets the group grow while the processor is busy. The first row's wake-up preempts the thread that was about to queue more, so that
@@ -127,6 +176,7 @@ impl StrongCommitter {
             () = self.shared.queue.woken() => {}
             progress = self.checkpoints.progress() => progress?,
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
+            () = sleep(self.shared.options.full_retry.max(Duration::from_millis(1))), if self.shared.is_full() => {}
         }
         Ok(())
     }
@@ -151,6 +201,8 @@ impl StrongCommitter {
         self.segment_started = None;
         let mark = self.wal.rotate(self.shared.options.seed);
         self.shared.count_segment();
+        let rows = std::mem::take(&mut self.segment_rows);
+        self.ended = CheckpointDebt { rows, row_bytes: self.shared.memory.fresh_bytes(), stored_bytes: 0 };
         let rows = self.shared.memory.begin_checkpoint();
         self.checkpoints.begin(StrongSegment { rows, mark })
     }
@@ -164,10 +216,12 @@ impl StrongCommitter {
             self.write(&mut frame).await?;
             self.simulate_sync_latency().await;
             self.shared.memory.commit(&group.rows);
+            self.segment_rows += group.rows.len() as u64;
             self.segment_started.get_or_insert(started);
         } else {
             self.commit_to_tables(&group).await?;
         }
+        self.shared.is_blocked.store(false, Ordering::Relaxed);
         let meters = &self.shared.meters;
         meters.group_seconds.record(started.elapsed());
         meters.group_rows.record(u32::try_from(group.rows.len()).unwrap_or(u32::MAX));
@@ -186,20 +240,20 @@ impl StrongCommitter {
 
     /// Writes a frame to the WAL and syncs it. It keeps retrying while the disk is full, so no queued row is lost.
     async fn write(&mut self, frame: &mut Vec<u8>) -> Result<(), CommitterStop> {
-        while !self.wal.fits(frame) {
+        while !self.wal.make_space(frame.len()) {
+            let needs_reserve = self.wal.bytes() == 0 || self.checkpoints.is_waiting_for_space();
+            if needs_reserve && self.wal.fits(frame.len()) {
+                break;
+            }
             self.free_wal_space().await?;
         }
         loop {
             match self.wal.append(frame) {
-                Ok(()) => break,
-                Err(error) if is_full(&error) => self.wait_for_disk_space(&error).await?,
+                Ok(()) => return Ok(()),
+                Err(error) if is_full(&error) => self.wait_for_disk_space().await?,
                 Err(error) => return Err(CommitterStop::Failed(format!("cannot write and sync the write-ahead log: {error}"))),
             }
         }
-        if !self.checkpoints.is_waiting_for_space() {
-            self.shared.clear_full();
-        }
-        Ok(())
     }
 
     /// Handles a full segment: rotates to the other half as soon as that half's checkpoint is complete.
@@ -208,12 +262,23 @@ impl StrongCommitter {
             return Ok(self.rotate()?);
         }
         self.wal.suspend_throttling();
+        if self.checkpoints.is_waiting_for_space() {
+            self.block();
+        }
         self.checkpoints.progress().await?;
         if self.checkpoints.is_waiting_for_space() && self.shared.queue.is_closed() { Err(CommitterStop::Closed) } else { Ok(()) }
     }
 
-    async fn wait_for_disk_space(&self, error: &io::Error) -> Result<(), CommitterStop> {
-        self.shared.mark_full(&error.to_string());
+    /// Stops all requests until the current group is committed.
+    fn block(&self) {
+        self.shared.set_full(true);
+        if !self.shared.is_blocked.swap(true, Ordering::Relaxed) {
+            tracing::warn!("the strong store's disk reserve is used up: all writes wait for free space, reads continue");
+        }
+    }
+
+    async fn wait_for_disk_space(&self) -> Result<(), CommitterStop> {
+        self.block();
         let until = Instant::now() + self.shared.options.full_retry;
         if self.shared.pause(until).await { Err(CommitterStop::Closed) } else { Ok(()) }
     }

@@ -5,14 +5,17 @@ use std::sync::Arc;
 use isochrone_quorum::{Member, Row};
 use redb::{Database, ReadableDatabase, ReadableTable, TableError};
 
+use super::checkpoint::StrongSegment;
 use super::frames::{LEGACY_LAYOUT, layout_for, rows_of};
 use super::gate::TableGate;
+use super::memory::StateMemory;
 use super::tables::{self, FORMAT, FORMAT_ROW, MEMBER_ROW, META, StrongSums, TableSnapshot};
 use super::work::{TableWork, TableWriteError};
 use crate::codec::unseal;
 use crate::disk::DiskHealth;
 use crate::log::checkpoint::StorageFailure;
 use crate::log::file::StoreFile;
+use crate::log::reserve::DiskReserve;
 use crate::log::wal::{LogMark, ReplayError, WriteAheadLog};
 use crate::{Medium, OpenError, StrongOptions};
 
@@ -21,7 +24,6 @@ pub(super) struct StrongEngine {
     parts: StoreFile,
     health: Arc<DiskHealth>,
     cache_bytes: usize,
-    seed: u64,
     /// `None` during a reopen, or after a failed one.
     database: Option<Database>,
     sums: StrongSums,
@@ -29,7 +31,7 @@ pub(super) struct StrongEngine {
 }
 
 impl StrongEngine {
-    /// Opens the store, or creates it for `member`, and replays its WAL. Also returns the WAL, positioned at the start of a segment.
+    /// Opens the store, or creates it for `member`. Also returns its WAL, for [`Self::replay`].
     pub(super) fn open(medium: Medium, member: Member, options: &StrongOptions) -> Result<(Self, WriteAheadLog), OpenError> {
         let was_made = medium.create_atomically(|new| Self::open_existing(new, member, options).map(drop))?;
         let (engine, wal) = Self::open_existing(medium, member, options)?;
@@ -37,41 +39,47 @@ impl StrongEngine {
     }
 
     fn open_existing(medium: Medium, member: Member, options: &StrongOptions) -> Result<(Self, WriteAheadLog), OpenError> {
-        let (cache_bytes, seed) = (options.page_cache_bytes(), options.seed);
+        let cache_bytes = options.page_cache_bytes();
         let parts = StoreFile::open(&medium, layout_for(medium.bytes_for_log(options.disk_bytes_max)), LEGACY_LAYOUT)?;
         let health = Arc::new(DiskHealth::default());
         let database = parts.open_tables(cache_bytes, &health).map_err(|error| medium.open_error(error))?;
-        let is_new = prepare(&database, &medium, member, LogMark::first(seed))?;
+        let is_new = prepare(&database, &medium, member, LogMark::first(options.seed))?;
         let sums = sums(&database, &medium)?;
         let mut wal = WriteAheadLog::new(parts.log(), parts.layout, sums.mark);
-        let mut engine = Self { medium, parts, health, cache_bytes, seed, database: Some(database), sums, is_new };
-        engine.replay_wal(&mut wal)?;
+        let engine = Self { medium, parts, health, cache_bytes, database: Some(database), sums, is_new };
         if matches!(engine.medium, Medium::File(_)) {
             wal.enable_throttling(&engine.health);
         }
         Ok((engine, wal))
     }
 
-    fn replay_wal(&mut self, wal: &mut WriteAheadLog) -> Result<(), OpenError> {
-        let mut rows = Vec::new();
-        let take = |body: &[u8]| rows_of(body).map(|found| rows.extend(found)).is_some();
-        wal.replay(take).map_err(|error| match error {
-            ReplayError::Io(error) => self.medium.refused(&format!("cannot read the write-ahead log: {error}")),
+    /// Applies the logged rows to `memory`. Returns the segment whose checkpoint was interrupted, if any.
+    pub(super) fn replay(&self, wal: &mut WriteAheadLog, memory: &StateMemory, seed: u64) -> Result<Option<StrongSegment>, OpenError> {
+        let mut first_rows = None;
+        let mut rows = 0;
+        let take = |segment: usize, body: &[u8]| {
+            let Some(found) = rows_of(body) else { return false };
+            if segment > 0 && first_rows.is_none() {
+                first_rows = Some(memory.begin_checkpoint());
+            }
+            memory.commit(&found);
+            rows += found.len();
+            true
+        };
+        let ended = wal.replay(seed, take).map_err(|error| match error {
+            ReplayError::Io(error) => self.medium.refused(&format!("cannot replay the write-ahead log: {error}")),
             ReplayError::Damaged(number) => {
                 self.medium.corrupt(&format!("synced frame {number} of the write-ahead log is corrupt: promises may be lost"))
             }
         })?;
-        if wal.is_at_mark() {
-            return Ok(());
+        if rows > 0 {
+            tracing::info!(medium = %self.medium, rows, "replayed the strong store's write-ahead log");
         }
-        let mark = wal.restart(self.seed);
-        // Hold a reader so that later readers do not wait behind writers. `EventualEngine::replay_wal` explains why.
-        let _reader = self.snapshot().map_err(|detail| self.medium.refused(&detail))?;
-        tracing::info!(medium = %self.medium, rows = rows.len(), "replaying the strong store's write-ahead log");
-        self.try_commit(&rows, mark).map(drop).map_err(|failure| match failure {
-            TableWriteError::Corrupt(detail) => self.medium.corrupt(&detail),
-            TableWriteError::Engine(error) => self.medium.refused(&error.to_string()),
-        })
+        Ok(first_rows.zip(ended).map(|(rows, mark)| StrongSegment { rows, mark }))
+    }
+
+    pub(super) const fn reserve(&self) -> &Arc<DiskReserve> {
+        self.parts.reserve()
     }
 
     /// Whether the store was created by this open.

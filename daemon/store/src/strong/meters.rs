@@ -18,7 +18,7 @@ pub(crate) fn describe() {
     );
     describe_gauge!("isochrone_strong_store_queue_rows", "Rows waiting to be synced");
     describe_gauge!("isochrone_strong_store_queue_bytes", Unit::Bytes, "Bytes waiting to be synced");
-    describe_gauge!("isochrone_strong_store_full", "1 while the disk is full and rows are waiting for free space");
+    describe_gauge!("isochrone_strong_store_full", "1 while the disk has no space for new strong values");
     describe_gauge!("isochrone_strong_store_failed", "1 once the disk has failed and this member must be replaced");
     describe_histogram!("isochrone_strong_store_group_seconds", Unit::Seconds, "Duration of a group commit, including its sync");
     describe_histogram!("isochrone_strong_store_group_rows", "Rows in one group commit");
@@ -28,7 +28,7 @@ pub(crate) fn describe() {
     describe_counter!("isochrone_strong_store_groups_total", "Group commits, each with one sync");
     describe_counter!("isochrone_strong_store_memory_hits_total", "Key lookups served from memory");
     describe_counter!("isochrone_strong_store_memory_misses_total", "Key lookups that went to the tables");
-    describe_counter!("isochrone_strong_store_full_total", "Commit or checkpoint attempts that failed because the disk was full");
+    describe_counter!("isochrone_strong_store_full_total", "Times that the strong store has found its disk full");
 }
 
 /// Metric handles, registered once.

@@ -21,8 +21,8 @@
 //! # Disk failures
 //! - **Power loss.** Everything reported as synced survives. Groups are atomic, and none survives without those before it. The next open
 //!   replays the WAL.
-//! - **Full disk.** Queued rows are retried every `full_retry`. Nothing is lost, reads continue, and `has_room` returns false. Opening the
-//!   store needs enough space to replay the WAL.
+//! - **Full disk.** `has_room` returns false. The store opens, and `has_room_to_free` stays true, because it has a reserve
+//!   (`log/reserve.rs`). If that is used up too, queued rows are retried every `full_retry`. Nothing is lost, and reads continue.
 //! - **Failed sync, write or read.** The store fails: it calls `on_fatal`, and reports nothing more as synced.
 //! - **Corrupt row.** The store fails as soon as the row is read, because an unreadable promise must not be mistaken for no promise.
 //! - **Corrupt WAL.** The store refuses to open if an acknowledged frame is damaged. Damage to the very last frame cannot be distinguished

@@ -28,8 +28,10 @@ pub(super) struct StrongShared {
     pub(super) medium: Medium,
     /// Why the store has failed. Once this is set, nothing more is reported as synced.
     failure: OnceLock<String>,
-    /// Whether the last write failed because the disk was full.
+    /// Whether the disk has no space for new data.
     full: AtomicBool,
+    /// Whether the reserve is used up too, so that the committer is waiting.
+    pub(super) is_blocked: AtomicBool,
     /// The bytes stored, including rows of wiped slots that are not deleted yet.
     stored_bytes: AtomicU64,
     sums: Mutex<(StrongStats, Vec<StrongTotals>)>,
@@ -53,6 +55,7 @@ impl StrongShared {
             medium: engine.medium().clone(),
             failure: OnceLock::new(),
             full: AtomicBool::new(false),
+            is_blocked: AtomicBool::new(false),
             stored_bytes: AtomicU64::new(0),
             sums: Mutex::default(),
             groups: AtomicU64::new(0),
@@ -107,21 +110,26 @@ impl StrongShared {
         self.meters.rows.increment(rows as u64);
     }
 
-    /// Records that the disk is full.
-    pub(super) fn mark_full(&self, detail: &str) {
-        self.meters.refused_full.increment(1);
-        if !self.full.swap(true, Ordering::Relaxed) {
-            tracing::warn!(detail, "the strong store's disk is full: writes wait for free space, reads continue");
-            self.update_gauges();
-        }
+    pub(super) fn is_full(&self) -> bool {
+        self.full.load(Ordering::Relaxed)
     }
 
-    /// Records that the disk has free space.
-    pub(super) fn clear_full(&self) {
-        if self.full.swap(false, Ordering::Relaxed) {
-            tracing::info!("the strong store's disk has free space again");
-            self.update_gauges();
+    pub(super) fn set_full(&self, is_full: bool) {
+        if self.full.swap(is_full, Ordering::Relaxed) == is_full {
+            return;
         }
+        if is_full {
+            self.meters.refused_full.increment(1);
+            tracing::warn!("the strong store's disk is full: new values are rejected; reads, deletes and locks continue");
+        } else {
+            tracing::info!("the strong store's disk has free space again");
+        }
+        self.update_gauges();
+    }
+
+    /// The size of the data, including the segment that is being checkpointed.
+    pub(super) fn stored_bytes(&self) -> u64 {
+        self.stored_bytes.load(Ordering::Relaxed)
     }
 
     /// Sleeps until `until`, or until the store is closed. Returns whether it was closed.
@@ -170,7 +178,7 @@ impl StrongShared {
             syncs: stats.syncs + self.groups.load(Ordering::Relaxed),
             groups: self.groups.load(Ordering::Relaxed),
             rows: self.rows.load(Ordering::Relaxed),
-            is_full: self.full.load(Ordering::Relaxed),
+            is_full: self.is_full(),
             ..stats
         }
     }
@@ -182,7 +190,7 @@ impl StrongShared {
     /// Whether the queue and the disk can accept more rows.
     pub(super) fn takes_rows(&self) -> bool {
         let options = &self.options;
-        !self.full.load(Ordering::Relaxed)
+        !self.is_blocked.load(Ordering::Relaxed)
             && self.queue.rows() < options.queue_rows_max as u64
             && self.queue.bytes() < options.queue_bytes_max
             && !self.is_failed()
@@ -190,6 +198,6 @@ impl StrongShared {
 
     /// Whether the stored and queued data is below the disk budget.
     pub(super) fn is_within_budget(&self) -> bool {
-        self.stored_bytes.load(Ordering::Relaxed) + self.memory.fresh_bytes() + self.queue.bytes() < self.options.disk_bytes_max
+        self.stored_bytes() + self.memory.fresh_bytes() + self.queue.bytes() < self.options.disk_bytes_max
     }
 }

@@ -38,6 +38,6 @@ pub struct StrongStats {
     pub groups: u64,
     /// Rows synced since the start.
     pub rows: u64,
-    /// Whether the disk is full, and rows are waiting for free space.
+    /// Whether the disk has no space for new values.
     pub is_full: bool,
 }

@@ -51,11 +51,12 @@ impl StrongStore {
         options.check()?;
         let name = medium.to_string();
         let refused = |detail: String| OpenError::Disk { medium: name.clone(), detail };
-        let (engine, wal) = StrongEngine::open(medium, member, &options)?;
+        let (engine, mut wal) = StrongEngine::open(medium, member, &options)?;
         let (is_new, driver) = (engine.is_new(), options.driver);
         let snapshot = engine.snapshot().map_err(refused)?;
         let shared = Arc::new(StrongShared::new(&engine, snapshot, options));
-        let committer = StrongCommitter::new(engine, wal, Arc::clone(&shared));
+        let interrupted = engine.replay(&mut wal, &shared.memory, shared.options.seed)?;
+        let committer = StrongCommitter::new(engine, wal, interrupted, Arc::clone(&shared));
         match driver {
             Driver::Thread => start_thread(committer).map_err(|error| refused(error.to_string()))?,
             Driver::Task { .. } => drop(tokio::spawn(committer.run())),
@@ -89,11 +90,11 @@ impl StrongStore {
     /// no check.
     #[must_use]
     pub fn has_room(&self) -> bool {
-        self.shared.takes_rows() && self.shared.is_within_budget()
+        self.shared.takes_rows() && !self.shared.is_full() && self.shared.is_within_budget()
     }
 
     /// Like [`StrongStore::has_room`], for writes that free space or use almost none: erasures, floors, seals, slot promises and phases. It
-    /// ignores the budget, because a full store could otherwise never shrink.
+    /// ignores the budget and uses the disk reserve, because a full store could otherwise never shrink.
     #[must_use]
     pub fn has_room_to_free(&self) -> bool {
         self.shared.takes_rows()

@@ -1,6 +1,7 @@
 //! E5: acknowledged writes survive any power loss, and no write set is partly applied.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::support::{World, live, ns, placed, put, read, run, slot_of, version};
@@ -27,9 +28,15 @@ struct Case {
     random: StdRng,
     sent: Vec<Sent>,
     hlc: u64,
+    /// Whether the disk fills and empties at random.
+    is_disk_tight: bool,
 }
 
 impl Case {
+    fn new(seed: u64) -> Self {
+        Self { random: StdRng::seed_from_u64(seed), sent: Vec::new(), hlc: 0, is_disk_tight: false }
+    }
+
     fn next_set(&mut self) -> (WriteSet, Sent) {
         self.hlc += 1;
         let relaxed = self.random.random_ratio(1, 5);
@@ -47,9 +54,18 @@ impl Case {
         (set, Sent { keys, hlc: self.hlc, bytes: if delete { 0 } else { bytes }, acknowledged: false, relaxed })
     }
 
+    /// Another program frees the disk, or takes all but a little of it.
+    fn change_capacity(&mut self, world: &World) {
+        let free_bytes = [None, Some(0), Some(0), Some(self.random.random_range(0..300_000))][self.random.random_range(0..4)];
+        world.disk.set_capacity(free_bytes.map(|free_bytes| world.disk.used_bytes() + free_bytes));
+    }
+
     /// Writes in rounds of concurrent sets until the power fails.
     async fn write_until_power_fails(&mut self, world: &World, store: &Store) {
         while !world.disk.is_off() {
+            if self.is_disk_tight && self.random.random_ratio(1, 6) {
+                self.change_capacity(world);
+            }
             let width = self.random.random_range(1..=5);
             let mut waiting = Vec::new();
             for _ in 0..width {
@@ -103,7 +119,7 @@ impl Case {
     /// Checks that the totals and indices match the records.
     fn check_sums(&self, store: &Store) {
         let mut keys = 0;
-        for name in ["data", "cache"] {
+        for name in ["data", "cache", "other"] {
             let listed = store.list(&ns(name), Kind::Value, b"", None, 1000, &|_| true).expect("lists");
             for item in &listed.items {
                 let slot = slot_of(item.key.as_bytes());
@@ -132,7 +148,7 @@ fn options(world: &World) -> StoreOptions {
 /// Restarts a store on one disk several times, each after a power loss at a random operation.
 async fn run_case(seed: u64) {
     let world = World::default();
-    let mut case = Case { random: StdRng::seed_from_u64(seed), sent: Vec::new(), hlc: 0 };
+    let mut case = Case::new(seed);
     for life in 0..3 {
         let store = world.open_with(options(&world));
         case.check(&store);
@@ -152,6 +168,30 @@ fn e5_acknowledged_writes_survive_and_sets_are_atomic() {
     }
 }
 
+/// The store also opens on a full disk, and accepts a delete there.
+#[test]
+fn e11_a_disk_that_fills_and_empties_undoes_nothing() {
+    for seed in isochrone_pins::seeds(40, 400) {
+        run(async {
+            let world = World::default();
+            let options = || StoreOptions { full_retry: Duration::ZERO, ..options(&world) };
+            let mut case = Case { is_disk_tight: true, ..Case::new(seed) };
+            for life in 0..4 {
+                let store = world.open_with(options());
+                case.check(&store);
+                let delete = WriteSet::of(vec![placed("other", "k", Record::tombstone(version(life + 1)))]);
+                store.commit(delete).await.unwrap_or_else(|error| panic!("seed {seed}, life {life}: {error}"));
+                world.disk.power_off_after(case.random.random_range(1..600));
+                case.write_until_power_fails(&world, &store).await;
+                world.disk.crash(seed * 31 + life);
+                drop(store);
+                tokio::task::yield_now().await;
+                case.change_capacity(&world);
+            }
+        });
+    }
+}
+
 /// While a checkpoint waits for disk space, the next segment is written to the other half. Recovery must then replay both halves.
 #[test]
 fn e5_writes_acknowledged_during_a_stalled_checkpoint_are_replayed_from_both_halves() {
@@ -159,25 +199,28 @@ fn e5_writes_acknowledged_during_a_stalled_checkpoint_are_replayed_from_both_hal
         let world = World::default();
         // Each write triggers a checkpoint, as long as checkpoints succeed.
         let options = StoreOptions { settle_interval: Duration::from_nanos(1), full_retry: Duration::from_secs(3600), ..options(&world) };
-        let store = world.open_with(options);
-        for number in 0..4 {
-            store.commit(put(&format!("before-{number}"), 1, "v")).await.expect("both halves have blocks now");
-        }
-        let syncs = world.disk.syncs();
+        let deleted = Record::tombstone(version(2));
+        let delete = |keys: Range<u32>| WriteSet::of(keys.map(|key| placed("data", &format!("{key:0200}"), deleted.clone())).collect());
+        // A write that cannot succeed uses up the reserve.
+        let store = world.open_with(options.clone());
+        store.commit(put("before", 1, "v")).await.expect("commits");
+        world.disk.set_capacity(Some(0));
+        assert!(store.commit(delete(0..1)).await.is_err());
+        world.disk.crash(1);
         world.disk.set_capacity(Some(world.disk.used_bytes()));
-        for number in 0..40_u64 {
-            // The first value is too large for the space left to the tables.
-            let bytes = if number == 0 { 60_000 } else { 100 };
-            store.commit(put(&format!("k{number}"), 1, vec![number as u8; bytes])).await.expect("the WAL has space");
+        let store = world.open_with(options);
+        let syncs = world.disk.syncs();
+        store.commit(delete(0..200)).await.expect("the WAL has space, but the tables have none");
+        for key in 200..239 {
+            store.commit(delete(key..key + 1)).await.expect("the WAL has space");
         }
         let of_tables = world.disk.syncs() - syncs - 40;
         assert!(of_tables < 5, "checkpoints should stall, but the tables synced {of_tables} times");
         world.disk.crash(1);
-        world.disk.set_capacity(None);
         let store = world.open();
-        for number in 0..40_u64 {
-            let held = read(&store, "data", &format!("k{number}"));
-            assert!(held.is_some_and(|held| held.bytes() >= 100), "k{number} was acknowledged and is lost");
+        assert_eq!(read(&store, "data", "before"), Some(live(1, "v")));
+        for key in 0..239 {
+            assert_eq!(read(&store, "data", &format!("{key:0200}")).as_ref(), Some(&deleted), "{key}");
         }
     });
 }
@@ -186,7 +229,7 @@ fn e5_writes_acknowledged_during_a_stalled_checkpoint_are_replayed_from_both_hal
 fn a_disk_that_loses_what_was_synced_would_be_noticed() {
     let lost = std::panic::catch_unwind(|| {
         run(async {
-            let mut case = Case { random: StdRng::seed_from_u64(1), sent: Vec::new(), hlc: 0 };
+            let mut case = Case::new(1);
             let world = World::default();
             let store = world.open_with(options(&world));
             world.disk.power_off_after(60);
@@ -204,7 +247,7 @@ fn the_same_seed_leaves_the_same_disk() {
     let digest = |seed: u64| {
         run(async {
             let world = World::default();
-            let mut case = Case { random: StdRng::seed_from_u64(seed), sent: Vec::new(), hlc: 0 };
+            let mut case = Case::new(seed);
             let store = world.open_with(options(&world));
             world.disk.power_off_after(80);
             case.write_until_power_fails(&world, &store).await;

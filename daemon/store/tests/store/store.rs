@@ -408,29 +408,20 @@ fn writes_resume_after_a_full_disk_under_continuous_load() {
 }
 
 #[test]
-fn unsynced_writes_are_not_retried_in_a_busy_loop_on_a_full_disk() {
+fn on_a_full_disk_a_write_is_acknowledged_before_its_sync_only_if_it_has_space() {
     run(async {
         tokio::time::pause();
         let world = World::default();
-        let options = StoreOptions { full_retry: Duration::from_millis(100), sync_interval: Duration::from_millis(1), ..world.options() };
-        let store = world.open_with(options);
+        let store = world.open();
         store.commit(put("k", 1, "v")).await.expect("commits");
-        world.disk.set_capacity(Some(0));
-        let relaxed = WriteSet { durability: Durability::Relaxed, ..put("l", 1, vec![1; 1 << 20]) };
-        store.commit(relaxed).await.expect("nobody waits for its sync");
-        tokio::time::sleep(Duration::from_millis(450)).await;
-        assert!(store.stats().refused_full < 20, "{} tries in 450 ms", store.stats().refused_full);
-        world.disk.set_capacity(None);
-        let syncs = world.disk.syncs();
-        for _ in 0..300 {
-            if world.disk.syncs() > syncs {
-                break;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        assert!(world.disk.syncs() > syncs, "it waits for the next frame, not for the tables");
+        world.disk.set_capacity(Some(world.disk.used_bytes()));
+        let relaxed = |key, bytes| WriteSet { durability: Durability::Relaxed, ..put(key, 1, vec![1; bytes]) };
+        assert!(matches!(store.commit(relaxed("large", 1 << 20)).await, Err(WriteError::Full(_))));
+        store.commit(relaxed("small", 100)).await.expect("the reserve covers it");
+        tokio::time::sleep(Duration::from_secs(1)).await;
         world.disk.crash(1);
-        assert!(read(&world.open(), "data", "l").is_some(), "synced once there was room");
+        let store = world.open();
+        assert!(read(&store, "data", "small").is_some() && read(&store, "data", "large").is_none());
     });
 }
 
@@ -442,34 +433,33 @@ fn a_disk_that_fails_after_it_was_full_is_fatal() {
             let store = world.open();
             world.disk.set_capacity(Some(world.disk.used_bytes()));
             world.disk.power_off_after(operations);
-            let mut refused = store.commit(put("k", 1, vec![1; 1_000_000])).await;
-            for _ in 0..50 {
-                if !matches!(refused, Err(WriteError::Full(_))) {
-                    break;
-                }
-                tokio::time::sleep(Duration::from_millis(10)).await;
-                refused = store.commit(put("k", 1, vec![1; 1_000_000])).await;
+            assert!(store.commit(put("k", 1, vec![1; 1_000_000])).await.is_err());
+            let mut result = Ok(());
+            for hlc in 2..50 {
+                result = store.commit(delete("k", hlc)).await.map(drop);
             }
-            assert!(matches!(refused, Err(WriteError::Failed(_))), "after {operations} operations: {refused:?}");
+            assert!(matches!(result, Err(WriteError::Failed(_))), "after {operations} operations: {result:?}");
             assert!(!world.fatal.lock().expect("not poisoned").is_empty(), "on_fatal is called");
         }
     });
 }
 
 #[test]
-fn writes_are_rejected_for_full_retry_after_a_full_disk() {
+fn once_the_reserve_is_used_up_all_writes_are_rejected_for_full_retry() {
     run(async {
         tokio::time::pause();
         let world = World::default();
-        let mut options = world.options();
-        options.full_retry = Duration::from_millis(200);
-        let store = world.open_with(options);
-        world.disk.set_capacity(Some(world.disk.used_bytes()));
-        assert!(matches!(store.commit(put("k", 1, vec![1; 1_000_000])).await, Err(WriteError::Full(_))));
+        let store = world.open_with(StoreOptions { full_retry: Duration::from_millis(200), ..world.options() });
+        world.disk.set_capacity(Some(0));
+        let mut hlc = 1;
+        while store.commit(delete("k", hlc)).await.is_ok() {
+            hlc += 1;
+            assert!(hlc < 10_000, "the log never fills");
+        }
         world.disk.set_capacity(None);
-        assert!(matches!(store.commit(put("k", 1, "v")).await, Err(WriteError::Full(_))));
+        assert!(matches!(store.commit(put("l", 1, "v")).await, Err(WriteError::Full(_))));
         tokio::time::sleep(Duration::from_millis(250)).await;
-        store.commit(put("k", 1, "v")).await.expect("tried again");
+        store.commit(put("l", 1, "v")).await.expect("tried again");
     });
 }
 

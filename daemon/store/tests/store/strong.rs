@@ -142,13 +142,42 @@ fn q3_nothing_is_reported_after_a_failed_sync() {
 }
 
 #[test]
-fn a_full_disk_loses_nothing_and_reads_continue() {
+fn e11_a_full_disk_rejects_values_and_goes_on_with_small_rows_after_a_crash() {
+    run(async {
+        let mut world = World::default();
+        let mut store = world.open();
+        store.write(WriteSequence(1), vec![put("a", 1)]);
+        world.synced(1).await;
+        world.disk.set_capacity(Some(world.disk.used_bytes()));
+        let mut sequence = 1;
+        while store.has_room() {
+            sequence += 1;
+            let key = sequence.to_string();
+            store.write(WriteSequence(sequence), vec![Row::Key(slot_of(&key), name(&key), live(1, vec![7; 20_000], None))]);
+            world.synced(sequence).await;
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        world.disk.crash(1);
+        drop(store);
+        world.reported = std::sync::Arc::default();
+        store = world.open();
+        for sequence in 1..2000 {
+            assert!(store.has_room_to_free(), "after {sequence} writes");
+            store.write(WriteSequence(sequence), vec![put("a", sequence)]);
+            world.synced(sequence).await;
+        }
+        assert!(store.key(slot_of("2"), &name("2")).is_some());
+    });
+}
+
+#[test]
+fn a_used_up_reserve_loses_nothing_and_reads_continue() {
     run(async {
         let world = World::default();
         let store = world.open();
         store.write(WriteSequence(1), vec![put("a", 1)]);
         world.synced(1).await;
-        world.disk.set_capacity(Some(world.disk.used_bytes()));
+        world.disk.set_capacity(Some(0));
         let large = |text: &str| Row::Key(slot_of(text), name(text), live(2, vec![7; 3_000_000], None));
         store.write(WriteSequence(2), vec![large("b")]);
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -173,7 +202,7 @@ fn a_full_disk_does_not_keep_a_store_from_closing() {
         let store = world.open();
         store.write(WriteSequence(1), vec![put("a", 1)]);
         world.synced(1).await;
-        world.disk.set_capacity(Some(world.disk.used_bytes()));
+        world.disk.set_capacity(Some(0));
         store.write(WriteSequence(2), vec![Row::Key(slot_of("b"), name("b"), live(2, vec![7; 3_000_000], None))]);
         tokio::time::sleep(Duration::from_millis(100)).await;
         store.close().await;

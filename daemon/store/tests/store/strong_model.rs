@@ -155,7 +155,10 @@ proptest! {
             world.synced(sequence).await;
             model.check(&store);
             let after_a_crash = World { disk: world.disk.after_power_loss(sequence), ..World::default() };
-            model.check_tables(&after_a_crash.open());
+            let recovered = after_a_crash.open();
+            model.check(&recovered);
+            tokio::time::sleep(Duration::from_secs(10)).await;
+            model.check_tables(&recovered);
             store.close().await;
             store = world.open();
             model.check_tables(&store);

@@ -57,9 +57,13 @@ impl Case {
         }
     }
 
-    /// Writes until the power fails. Returns the last sequence number that was reported as synced.
+    /// Writes until the power fails, while the disk fills and empties. Returns the last sequence number that was reported as synced.
     async fn write_until_power_fails(&mut self, world: &World, store: &StrongStore) -> WriteSequence {
         while !world.disk.is_off() {
+            if self.random.random_ratio(1, 8) {
+                let free_bytes = [None, Some(0), Some(self.random.random_range(0..100_000))][self.random.random_range(0..3)];
+                world.disk.set_capacity(free_bytes.map(|free_bytes| world.disk.used_bytes() + free_bytes));
+            }
             for _ in 0..self.random.random_range(1..6) {
                 let rows: Vec<Row> = (0..self.random.random_range(1..4)).map(|_| self.row()).collect();
                 self.writes.push(rows.clone());
@@ -73,7 +77,7 @@ impl Case {
 
     /// Checks that the store holds the result of a prefix of the writes that includes all reported ones. That state is the base for the
     /// next run.
-    fn check(&mut self, store: &StrongStore, reported: WriteSequence) {
+    async fn check(&mut self, store: &StrongStore, reported: WriteSequence) {
         let found = held(store);
         let mut expected = std::mem::take(&mut self.base);
         let mut is_found = found == expected && reported == WriteSequence(0);
@@ -82,6 +86,8 @@ impl Case {
             is_found |= WriteSequence(sequence) >= reported && found == expected;
         }
         assert!(is_found, "the state matches no prefix of the writes that includes all synced ones");
+        // The totals follow with the next checkpoint.
+        tokio::time::sleep(Duration::from_secs(1)).await;
         let dead: usize = (0..5).map(|number| store.dead(slot(number), None, 1000).expect("reads").len()).sum();
         let listed = store.list(&name("k").namespace, b"", None, 1000, &|_| true).expect("lists").items;
         let stats = store.stats();
@@ -101,11 +107,11 @@ async fn run_case(seed: u64) {
     let mut world = World::default();
     let mut case = Case::new(seed);
     for life in 0..4 {
-        let store = world.open_with(options(&world));
-        case.check(&store, world.reported());
+        // A copy is checked, so that the next writes follow a replay without a checkpoint.
+        let copy = World { disk: world.disk.after_power_loss(seed), ..World::default() };
+        copy.disk.set_capacity(None);
+        case.check(&copy.open_with(options(&copy)), world.reported()).await;
         world.reported = std::sync::Arc::default();
-        drop(store);
-        tokio::time::sleep(Duration::from_millis(10)).await;
         let store = world.open_with(options(&world));
         world.disk.power_off_after(case.random.random_range(1..120));
         case.write_until_power_fails(&world, &store).await;
@@ -113,7 +119,8 @@ async fn run_case(seed: u64) {
         drop(store);
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    case.check(&world.open_with(options(&world)), world.reported());
+    world.disk.set_capacity(None);
+    case.check(&world.open_with(options(&world)), world.reported()).await;
 }
 
 #[test]
@@ -133,7 +140,7 @@ fn a_disk_that_loses_what_was_synced_would_be_noticed() {
             world.disk.power_off_after(90);
             let reported = case.write_until_power_fails(&world, &store).await;
             assert!(reported > WriteSequence(0));
-            case.check(&World::default().open(), reported);
+            case.check(&World::default().open(), reported).await;
         });
     });
     assert!(lost.is_err(), "the check has something to catch");

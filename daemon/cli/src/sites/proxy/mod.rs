@@ -10,10 +10,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use http::Method;
-use isochrone_config::{ClusterSpec, NodeSettings};
+use isochrone_config::ClusterSpec;
 use isochrone_ident::NodeId;
 use isochrone_server::process::RunOptions;
-use isochrone_server::process::memory_limit::memory_limit_bytes;
+use isochrone_server::process::load_settings;
 use isochrone_server::sites::{StartupFile, check_origins, host_for_upstream};
 
 use crate::args::{DaemonAccess, OutputFormat};
@@ -62,7 +62,7 @@ pub(crate) fn proxy(args: &ProxyArgs, format: OutputFormat) -> Result<(), Comman
     }
     let flags = directory.saved.flags.clone();
     let settings = settings(&directory, data_dir.is_some());
-    let load = move || NodeSettings::load_for_machine(None, environment(), &settings, memory_limit_bytes());
+    let load = move || load_settings(None, environment(), &settings);
     let loaded = load().map_err(|problems| invalid(&problems))?;
     if earlier.flags.to != flags.to {
         // Every upstream of `--to` has the same site name, and must not get another one's pages.
@@ -80,7 +80,7 @@ pub(crate) fn proxy(args: &ProxyArgs, format: OutputFormat) -> Result<(), Comman
             let _ = output::line(&message.text(format));
         }
     });
-    isochrone_server::process::run(loaded, Box::new(load), RunOptions { startup, linger: None }).map_err(CommandFailure::from)
+    isochrone_server::process::run(loaded, Box::new(load), RunOptions { startup, ..RunOptions::default() }).map_err(CommandFailure::from)
 }
 
 fn site_url(directory: &ProxyDirectory) -> String {

@@ -118,6 +118,9 @@ impl<T: Transport> ConnectionLoop<'_, T> {
     #[inline(never)]
     fn step(&mut self) -> LoopStep {
         let session = self.session;
+        if session.activity.is_draining() && session.front.handler.is_replaced_dyn() {
+            return LoopStep::Exit(LoopExit::Close);
+        }
         let limits = session.front.limits.of_requests();
         while self.wire.has_header() {
             if self.wire.is_full() {

@@ -10,11 +10,10 @@ use serde::{Deserialize, Serialize};
 use super::block::{BlockBuilder, BlockPosition, EntryHead, FileId, Location};
 use super::directory::{CacheDirectory, FileHandle};
 use super::liveness::LiveBits;
+use crate::Medium;
 use crate::codec::{seal, unseal};
-use crate::disk::is_full;
 use crate::eventual::layers::{RowLayer, RowLayers};
 use crate::eventual::tables::RowTable;
-use crate::log::checkpoint::StorageFailure;
 
 /// The row of the `facts` table that holds the [`FileNumbering`].
 const NUMBERING_ROW: &[u8] = b"\xfffiles";
@@ -83,12 +82,12 @@ pub(super) struct SyncJob {
 }
 
 impl SyncJob {
-    pub(super) fn run(self) -> Result<(), StorageFailure> {
-        let failed = |error: io::Error| StorageFailure::Fatal(format!("cannot sync a cache file: {error}"));
-        for file in self.files.iter().filter_map(Weak::upgrade) {
-            file.sync_data().map_err(|error| failed(error.into()))?;
+    /// A failure is only logged, because a record that does not reach the disk fails its checksum, and is a miss.
+    pub(super) fn run(self) {
+        let files = self.files.iter().filter_map(Weak::upgrade).map(|file| Ok(file.sync_data()?));
+        for error in files.chain(self.directory.iter().map(CacheDirectory::sync)).filter_map(io::Result::err) {
+            tracing::warn!(%error, "cannot sync a cache file; its newest entries may be lost");
         }
-        self.directory.map_or(Ok(()), |directory| directory.sync().map_err(failed))
     }
 }
 
@@ -100,6 +99,9 @@ struct StreamState {
 }
 
 pub(super) struct CacheFiles {
+    medium: Medium,
+    /// Nothing is written while the volume has less free space.
+    margin_bytes: u64,
     pub(super) directory: CacheDirectory,
     pub(super) live: LiveBits,
     /// The block that [`Self::append`] writes.
@@ -117,7 +119,8 @@ pub(super) struct CacheFiles {
 impl CacheFiles {
     /// Loads the bookkeeping, but opens no file. Also returns whether part of it was corrupt.
     pub(super) fn read(
-        directory: CacheDirectory,
+        medium: &Medium,
+        margin_bytes: u64,
         handles: FileHandles,
         layers: &RowLayers,
         budget_bytes: u64,
@@ -127,10 +130,12 @@ impl CacheFiles {
         let saved = layers.get(RowTable::Facts, NUMBERING_ROW)?.and_then(|row| unseal(NUMBERING_ROW, row.value()).ok());
         let after_live = live.files().last().map_or(FileId::MIN, |last| last.saturating_add(1));
         let files = Self {
-            directory,
+            medium: medium.clone(),
+            margin_bytes,
+            directory: CacheDirectory::of(medium),
             live,
             block: BlockBuilder::default(),
-            file_bytes_max: (budget_bytes / FILES_PER_BUDGET).clamp(FILE_BYTES_MIN, FILE_BYTES_MAX),
+            file_bytes_max: (budget_bytes.min(medium.space().total_bytes) / FILES_PER_BUDGET).clamp(FILE_BYTES_MIN, FILE_BYTES_MAX),
             files: BTreeMap::new(),
             handles,
             numbering: saved.unwrap_or(FileNumbering { salt: seed, next: after_live }),
@@ -197,12 +202,23 @@ impl CacheFiles {
         self.live.clear_from(at.file, at.ordinal)
     }
 
+    /// All files, oldest first, but those without a live record before the others.
+    pub(super) fn eviction_order(&self) -> Vec<FileId> {
+        let mut ids: Vec<FileId> = self.files.keys().copied().collect();
+        ids.sort_by_key(|id| !self.files[id].is_empty());
+        ids
+    }
+
+    pub(super) fn has_space(&self) -> bool {
+        self.medium.space().free_bytes >= self.margin_bytes + self.block.bytes() as u64
+    }
+
     pub(super) fn is_block_full(&self) -> bool {
         self.block.bytes() as u64 >= BLOCK_BYTES_MAX.min(self.file_bytes_max)
     }
 
     /// Writes the block and empties it. Returns its records, which are not live yet. After a failure, the next block takes its place.
-    pub(super) fn append(&mut self, stream: Stream) -> Result<Vec<(EntryHead, Location)>, StorageFailure> {
+    pub(super) fn append(&mut self, stream: Stream) -> io::Result<Vec<(EntryHead, Location)>> {
         if self.block.is_empty() {
             return Ok(Vec::new());
         }
@@ -211,15 +227,14 @@ impl CacheFiles {
         result
     }
 
-    fn write_block(&mut self, stream: Stream) -> Result<Vec<(EntryHead, Location)>, StorageFailure> {
+    fn write_block(&mut self, stream: Stream) -> io::Result<Vec<(EntryHead, Location)>> {
+        if !self.has_space() {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         let (handle, at) = self.current_file(stream)?;
         let (bytes, records) = self.block.finish(self.numbering.salt, at);
         let length = bytes.len() as u32;
-        handle.write(at.offset.into(), bytes).map_err(|error| {
-            let error = io::Error::from(error);
-            let detail = format!("cannot write to a cache file: {error}");
-            if is_full(&error) { StorageFailure::Full(detail) } else { StorageFailure::Fatal(detail) }
-        })?;
+        handle.write(at.offset.into(), bytes)?;
         let end = BlockPosition { file: at.file, offset: at.offset + length, ordinal: at.ordinal + records.len() as u32 };
         self.add_block(records.iter().map(|(_, location)| *location), end);
         self.streams[stream as usize].unsynced.insert(at.file);
@@ -227,14 +242,13 @@ impl CacheFiles {
         Ok(records)
     }
 
-    fn current_file(&mut self, stream: Stream) -> Result<(FileHandle, BlockPosition), StorageFailure> {
+    fn current_file(&mut self, stream: Stream) -> io::Result<(FileHandle, BlockPosition)> {
         let current = self.streams[stream as usize].current.and_then(|id| self.files.get(&id));
         if let Some(file) = current.filter(|file| file.bytes() < self.file_bytes_max) {
             return Ok((Arc::clone(&file.handle), file.end));
         }
         let id = self.numbering.next;
-        // Descriptors and inodes run out like space does, and come back too.
-        let handle = self.directory.create(id).map_err(|error| StorageFailure::Full(format!("cannot create a cache file: {error}")))?;
+        let handle = self.directory.create(id)?;
         self.numbering.next = id.checked_add(1).unwrap_or(FileId::MIN);
         self.is_numbering_saved = false;
         self.add(id, Arc::clone(&handle));
@@ -273,10 +287,15 @@ impl CacheFiles {
         self.is_numbering_saved = true;
         let dead: Vec<FileId> = self.sealed().filter(|(_, file)| file.is_empty()).map(|(id, _)| id).collect();
         for id in dead {
-            self.handles.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
-            self.delete(id);
-            self.files.remove(&id);
+            self.remove(id);
         }
+    }
+
+    /// Closes and deletes a file.
+    pub(super) fn remove(&mut self, id: FileId) {
+        self.handles.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        self.delete(id);
+        self.files.remove(&id);
     }
 
     pub(super) fn delete(&self, id: FileId) {

@@ -82,8 +82,10 @@ pub(crate) struct Cache {
     write_back_percent: u64,
     /// Set before the first entry is inserted, so that a store without evictable keys takes no slot locks.
     is_in_use: AtomicBool,
-    /// Whether the disk accepts writes. If not, they go to the committer, which rejects them.
+    /// Whether the WAL accepts writes. If not, they go to the committer, which rejects them.
     is_open: AtomicBool,
+    /// Whether cache files cannot be written, and none can be deleted either.
+    is_disk_full: AtomicBool,
     /// Set before the store closes: every dirty entry is then flushed, however young.
     pub(crate) is_closing: AtomicBool,
 }
@@ -114,6 +116,7 @@ impl Cache {
             write_back_percent: options.write_back_percent.into(),
             is_in_use: AtomicBool::new(false),
             is_open: AtomicBool::new(true),
+            is_disk_full: AtomicBool::new(false),
             is_closing: AtomicBool::new(false),
         }
     }
@@ -159,8 +162,8 @@ impl Cache {
         self.memory_bytes_max / 4 * 3
     }
 
-    const fn dirty_bytes_max(&self, usage: &CacheUsage) -> u64 {
-        self.memory_bytes_max.saturating_sub(usage.resident_bytes()) / 100 * self.write_back_percent
+    fn dirty_bytes_max(&self, usage: &CacheUsage) -> u64 {
+        self.memory_bytes_max.saturating_sub(usage.resident_bytes() + self.memory.withheld()) / 100 * self.write_back_percent
     }
 
     /// Whether entries must be flushed to admit new ones.
@@ -174,7 +177,7 @@ impl Cache {
         self.memory.lend(self.usage().memory_bytes());
     }
 
-    /// Sets whether the disk accepts writes.
+    /// Sets whether the WAL accepts writes.
     pub(crate) fn set_open(&self, is_open: bool) {
         self.is_open.store(is_open, Ordering::Relaxed);
     }
@@ -196,7 +199,7 @@ impl Cache {
     /// Whether a write to the namespace must be rejected if it pins a key.
     pub(crate) fn is_full_for(&self, ns: &Namespace) -> bool {
         self.usage().pinned_cost > 0
-            && self.pinned_fullness() >= 1.0
+            && (self.pinned_fullness() >= 1.0 || self.is_disk_full.load(Ordering::Relaxed))
             && self.policies.load().of(ns.as_str().as_bytes()).evicts_only_expiring
     }
 

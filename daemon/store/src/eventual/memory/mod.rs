@@ -77,6 +77,8 @@ pub(crate) struct MemoryTier {
     bytes_max: u64,
     /// The part of the budget that is lent to the cache of evictable keys.
     lent: AtomicU64,
+    /// The part of the budget that the process needs for something else.
+    withheld: AtomicU64,
     /// The stripe that evicts next.
     next_stripe: AtomicUsize,
 }
@@ -91,6 +93,7 @@ impl MemoryTier {
             hasher: SeedableRandomState::with_seed(seed, SharedSeed::global_fixed()),
             bytes: AtomicU64::new(0),
             lent: AtomicU64::new(0),
+            withheld: AtomicU64::new(0),
             next_stripe: AtomicUsize::new(0),
         }
     }
@@ -160,6 +163,16 @@ impl MemoryTier {
         self.evict_to_budget();
     }
 
+    /// Limits cached and dirty values to `bytes`, beside `key_bytes` of keys, and evicts as needed.
+    pub(crate) fn limit_values(&self, bytes: u64, key_bytes: u64) {
+        self.withheld.store(self.bytes_max.saturating_sub(key_bytes).saturating_sub(bytes), Ordering::Relaxed);
+        self.evict_to_budget();
+    }
+
+    pub(crate) fn withheld(&self) -> u64 {
+        self.withheld.load(Ordering::Relaxed)
+    }
+
     /// Returns a ticket for [`Self::fill`]. Call this before reading the durable tier.
     pub(crate) fn ticket(&self, name: BorrowedName<'_>) -> FillTicket {
         let hash = self.hasher.hash_one(name);
@@ -181,7 +194,7 @@ impl MemoryTier {
     }
 
     fn evict_to_budget(&self) {
-        while self.bytes() > self.bytes_max.saturating_sub(self.lent.load(Ordering::Relaxed)) {
+        while self.bytes() > self.bytes_max.saturating_sub(self.lent.load(Ordering::Relaxed)).saturating_sub(self.withheld()) {
             let mut stripe = self.lock(self.next_stripe.fetch_add(1, Ordering::Relaxed) % STRIPES);
             let evicted = stripe.copies.evict_one(&self.hasher);
             self.bytes.fetch_sub(evicted as u64, Ordering::Relaxed);

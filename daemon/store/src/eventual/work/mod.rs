@@ -76,6 +76,8 @@ pub(crate) struct CommitWork<'t> {
     recount: BTreeSet<Slot>,
     /// The number of entries appended to the operation log.
     appended: usize,
+    /// How much more durable data the disk has space for.
+    disk_bytes: u64,
     row: Vec<u8>,
     sealed: Vec<u8>,
     options: &'t StoreOptions,
@@ -161,11 +163,16 @@ impl<'t> CommitWork<'t> {
             differences: Vec::new(),
             recount: BTreeSet::new(),
             appended: 0,
+            disk_bytes: u64::MAX,
             row: Vec::new(),
             sealed: Vec::new(),
             options,
             meters: &shared.meters,
         }
+    }
+
+    pub(crate) const fn limit_disk_bytes(&mut self, bytes: u64) {
+        self.disk_bytes = bytes;
     }
 
     /// Returns a view of the store that includes this commit's changes so far.
@@ -197,27 +204,24 @@ impl<'t> CommitWork<'t> {
     /// Checks that the set fits in the budget (E11). It first assumes that every key is new, and looks up the rows to be replaced only if
     /// that estimate does not fit.
     fn admit(&mut self, set: &WriteSet) -> Result<Result<(), WriteError>, redb::Error> {
-        let answers = set.answers.iter().map(|kept| (kept.key.as_bytes(), kept.body.len()));
-        let learned = set.learned.iter().map(|(key, body, _)| (key.as_bytes(), body.len()));
-        let mut durable: u64 = answers.chain(learned).map(|(key, body)| response_cost(key, body + RESPONSE_HEADER_BYTES)).sum();
-        for placed in &set.entries {
-            let cost = estimate(placed);
-            if placed.evictable && cost > self.options.evictable_bytes_max {
+        for placed in set.entries.iter().filter(|placed| placed.evictable) {
+            if estimate(placed) > self.options.evictable_bytes_max {
                 return Ok(Err(self.full("the value is larger than the budget of evictable data; raise `store.evictable_bytes`")));
             }
             let has_deadline =
                 || matches!(&placed.write, Write::Merge(record) if record.expires_at().is_some()) || placed.write.sets_deadline();
-            if placed.evictable && self.cache.is_full_for(&placed.ns) && !placed.write.frees() && !has_deadline() {
+            if self.cache.is_full_for(&placed.ns) && !placed.write.frees() && !has_deadline() {
                 return Ok(Err(self.full(
-                    "keys without a TTL have filled `store.evictable_bytes` or `store.memory_bytes` (`evict = \"expiring\"`); \
+                    "keys without a TTL have filled `store.evictable_bytes`, `store.memory_bytes` or the disk (`evict = \"expiring\"`); \
                      delete some, give them a TTL, or raise that budget",
                 )));
             }
-            // The operation log has its own limit, so a full durable budget does not stop a cache (C7).
-            if !placed.evictable {
-                durable += cost + if set.log { logged_cost(placed) } else { 0 };
-            }
         }
+        let durable = durable_bytes(set);
+        if durable > self.disk_bytes && !self.fits_as_removals(set)? {
+            return Ok(Err(self.full("the disk is full; free some space, or delete keys")));
+        }
+        self.disk_bytes = self.disk_bytes.saturating_sub(durable);
         let bound = self.options.durable_bytes_max();
         if durable == 0 || self.ledger.durable_bytes() + durable <= bound || self.fits_as_removals(set)? {
             return Ok(Ok(()));
@@ -314,6 +318,15 @@ impl<'t> CommitWork<'t> {
         let Self { batch, ledger, fronts, changed_slots: slots, touched, registered, staged, differences, recount, decoded, .. } = self;
         CommitChanges { batch, ledger, fronts, slots, touched, registered, staged, differences, recount, decoded }
     }
+}
+
+/// Returns an upper bound on what a set adds to the durable data. The operation log has its own limit, so evictable keys add nothing (C7).
+pub(crate) fn durable_bytes(set: &WriteSet) -> u64 {
+    let answers = set.answers.iter().map(|kept| (kept.key.as_bytes(), kept.body.len()));
+    let learned = set.learned.iter().map(|(key, body, _)| (key.as_bytes(), body.len()));
+    let responses = answers.chain(learned).map(|(key, body)| response_cost(key, body + RESPONSE_HEADER_BYTES));
+    let records = set.entries.iter().filter(|placed| !placed.evictable);
+    records.map(|placed| estimate(placed) + if set.log { logged_cost(placed) } else { 0 }).chain(responses).sum()
 }
 
 /// Returns an upper bound on a record's size: the key, the value and the largest possible header.

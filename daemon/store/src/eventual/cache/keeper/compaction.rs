@@ -11,7 +11,6 @@ use crate::eventual::cache::block::{BlockPosition, BlockRecord, read_heads};
 use crate::eventual::cache::directory::FileHandle;
 use crate::eventual::cache::entries::FlushedEntry;
 use crate::eventual::cache::files::{CacheFile, Stream};
-use crate::log::checkpoint::StorageFailure;
 
 /// The files may exceed their limit by this many full files: the two being written, one being compacted, and one awaiting deletion.
 const SPARE_FILES: u64 = 4;
@@ -22,11 +21,11 @@ const STEP_BYTES: u64 = 1 << 20;
 
 impl CacheKeeper {
     /// Runs one step. Returns whether a file is partly compacted.
-    pub(super) fn compact(&mut self) -> Result<bool, StorageFailure> {
+    pub(super) fn compact(&mut self) -> bool {
         let written = self.files.written_bytes() - self.compacted_after;
         // Most commits write nothing, and need not compare the files.
         if !std::mem::take(&mut self.has_new_frame) && self.compaction.is_none() && written == 0 {
-            return Ok(false);
+            return false;
         }
         let mut bytes_left = STEP_BYTES + GARBAGE_SHARE_MIN * written;
         let mut buffer = Vec::new();
@@ -34,12 +33,15 @@ impl CacheKeeper {
         while bytes_left > 0
             && let Some(at) = self.compaction
         {
-            let next = self.compact_block(at, &mut buffer).inspect_err(|_| self.compaction = None)?;
+            let Ok(next) = self.compact_block(at, &mut buffer).inspect_err(|error| self.failures.record(error)) else {
+                self.compaction = None;
+                break;
+            };
             bytes_left = bytes_left.saturating_sub(next.map_or(0, |next| u64::from(next.offset - at.offset)));
             self.compaction = next.or_else(|| self.choose_file());
         }
         self.compacted_after = self.files.written_bytes();
-        Ok(self.compaction.is_some())
+        self.compaction.is_some()
     }
 
     /// If the files are too large, returns the start of the one with the largest share of garbage.
@@ -58,7 +60,7 @@ impl CacheKeeper {
     }
 
     /// Moves a block's live records. Returns the next block, or `None` if the file is done.
-    fn compact_block(&mut self, at: BlockPosition, buffer: &mut Vec<u8>) -> Result<Option<BlockPosition>, StorageFailure> {
+    fn compact_block(&mut self, at: BlockPosition, buffer: &mut Vec<u8>) -> io::Result<Option<BlockPosition>> {
         let Some(file) = self.files.get(at.file) else { return Ok(None) };
         if file.is_empty() || at.offset >= file.end.offset {
             self.files.retire(at);
@@ -102,7 +104,7 @@ impl CacheKeeper {
     }
 
     /// Writes the block, and points the entries of `records` to it. The copies are synced before the frame that kills the originals.
-    fn relocate(&mut self, records: &[BlockRecord<'_>]) -> Result<(), StorageFailure> {
+    fn relocate(&mut self, records: &[BlockRecord<'_>]) -> io::Result<()> {
         self.cache.meters.cache_compacted_bytes.increment(self.files.block.bytes() as u64);
         for (record, (_, location)) in records.iter().zip(self.files.append(Stream::Committed)?) {
             self.files.set_live(record.location, false);

@@ -181,7 +181,7 @@ impl CacheKeeper {
     }
 
     /// Examines up to `steps` candidates while the cache is over its budget. An entry whose latest write is not registered stays.
-    pub(super) fn evict(&mut self, now: WallMicros, steps: usize, evicted: &mut Evictions) {
+    pub(super) fn evict(&mut self, now: WallMicros, steps: usize) {
         let cache = Arc::clone(&self.cache);
         let now = second_of(now);
         for step in 0..steps {
@@ -200,14 +200,16 @@ impl CacheKeeper {
                     Candidate::Small | Candidate::Main => self.eviction.keeps(&cache, ticket, candidate, entries, position),
                 };
                 if !stays {
-                    let list = if entries.states()[position].deadline < now { &mut evicted.expired } else { &mut evicted.others };
-                    list.extend(self.evict_entry(ticket.slot, entries, position));
+                    let has_expired = entries.states()[position].deadline < now;
+                    let evicted = self.evict_entry(ticket.slot, entries, position);
+                    let list = if has_expired { &mut self.evicted.expired } else { &mut self.evicted.others };
+                    list.extend(evicted);
                 }
             });
         }
     }
 
-    fn evict_entry(&mut self, slot: Slot, entries: &mut SlotEntries, position: usize) -> Option<Changed> {
+    pub(super) fn evict_entry(&mut self, slot: Slot, entries: &mut SlotEntries, position: usize) -> Option<Changed> {
         let version = entries.version_at(position);
         let name = entries.name_at(position).parse();
         self.cache.losses.record(slot, version.hlc);

@@ -17,7 +17,6 @@ use crate::eventual::cache::entries::{EntryFlags, FlushedEntry, SlotEntries, Tic
 use crate::eventual::cache::files::Stream;
 use crate::eventual::cache::touch::{REWRITTEN_BYTES_MAX, Touch};
 use crate::eventual::cached_read::PREFETCH_KEYS;
-use crate::log::checkpoint::StorageFailure;
 
 /// The period of background flushes.
 const PERIOD: Duration = Duration::from_millis(50);
@@ -46,7 +45,7 @@ pub(super) struct FlushQueue {
     /// The direct writes in this period.
     pub(super) recent_writes: usize,
     driver: Driver,
-    sync: Option<JoinHandle<Result<(), StorageFailure>>>,
+    sync: Option<JoinHandle<()>>,
     synced_at: Instant,
 }
 
@@ -115,16 +114,19 @@ impl CacheKeeper {
     }
 
     /// Flushes idle entries. While memory is low, it examines up to `steps` entries of any age.
-    pub(super) fn flush(&mut self, steps: usize) -> Result<(), StorageFailure> {
+    pub(super) fn flush(&mut self, steps: usize) {
         let cache = Arc::clone(&self.cache);
         let has_work = !self.flushes.is_empty() || self.files.needs_sync(Stream::Background);
         let mut idle_flushes = self.flushes.advance(has_work);
+        if self.failures.is_paused() {
+            idle_flushes = 0;
+        }
         let written_max = self.files.written_bytes() + FLUSH_BYTES_MAX;
         let mut tickets = Vec::new();
         let steps = if self.is_flush_urgent() { steps } else { 0 };
         for step in 0..steps.max(STEPS_PER_FLUSH * idle_flushes) {
             let is_urgent = self.is_flush_urgent();
-            if !is_urgent && idle_flushes == 0 || self.files.written_bytes() >= written_max {
+            if !is_urgent && idle_flushes == 0 || self.files.written_bytes() >= written_max || self.failures.is_stalled {
                 break;
             }
             if is_urgent && step.is_multiple_of(PREFETCH_KEYS) {
@@ -145,14 +147,17 @@ impl CacheKeeper {
             }
             drop(entries);
             if self.files.is_block_full() {
-                self.write_block(Stream::Background, &mut tickets)?;
+                self.write_block(Stream::Background, &mut tickets);
+                if self.failures.is_paused() {
+                    idle_flushes = 0;
+                }
             }
         }
-        self.write_block(Stream::Background, &mut tickets)
+        self.write_block(Stream::Background, &mut tickets);
     }
 
     /// Flushes the entries that commits have written since the last WAL frame.
-    pub(super) fn flush_committed(&mut self) -> Result<(), StorageFailure> {
+    pub(super) fn flush_committed(&mut self) {
         let cache = Arc::clone(&self.cache);
         let mut tickets = Vec::new();
         for index in 0..self.committed.len() {
@@ -165,13 +170,12 @@ impl CacheKeeper {
             }
             drop(entries);
             if self.files.is_block_full() {
-                self.write_block(Stream::Committed, &mut tickets)?;
+                self.write_block(Stream::Committed, &mut tickets);
             }
         }
-        self.write_block(Stream::Committed, &mut tickets)?;
+        self.write_block(Stream::Committed, &mut tickets);
         self.committed.clear();
         self.committed_bytes = 0;
-        Ok(())
     }
 
     /// Adds an entry to the block if it may be flushed. Returns whether it did.
@@ -185,8 +189,15 @@ impl CacheKeeper {
     }
 
     /// Writes the block, which has the entries of `tickets`. Those that have not been written meanwhile become flushed entries.
-    fn write_block(&mut self, stream: Stream, tickets: &mut Vec<Ticket>) -> Result<(), StorageFailure> {
-        let records = self.files.append(stream).inspect_err(|_| self.requeue(tickets))?;
+    fn write_block(&mut self, stream: Stream, tickets: &mut Vec<Ticket>) {
+        let records = match self.files.append(stream) {
+            Ok(records) => records,
+            Err(error) => {
+                self.handle_failed_write(&error, tickets);
+                self.requeue(&std::mem::take(tickets));
+                return;
+            }
+        };
         self.cache.meters.written_back.increment(records.len() as u64);
         let mut name_bytes = Vec::new();
         for (ticket, (head, location)) in tickets.drain(..).zip(records) {
@@ -204,7 +215,6 @@ impl CacheKeeper {
                 self.files.set_live(location, true);
             });
         }
-        Ok(())
     }
 
     /// If a write has left a large flushed string as it was, makes the entry a flushed one again by saving a touch.
@@ -234,33 +244,33 @@ impl CacheKeeper {
     }
 
     /// Starts a sync of the flushed values if one is due. In a simulation it runs inline.
-    pub(super) async fn sync_in_background(&mut self) -> Result<(), StorageFailure> {
+    pub(super) async fn sync_in_background(&mut self) {
         let is_running = self.flushes.sync.as_ref().is_some_and(|sync| !sync.is_finished());
         if is_running || !self.files.needs_sync(Stream::Background) || self.flushes.synced_at.elapsed() < SYNC_PERIOD {
-            return Ok(());
+            return;
         }
-        self.finish_sync().await?;
+        self.finish_sync().await;
         self.flushes.synced_at = Instant::now();
         let job = self.files.take_sync_job(Stream::Background);
         match self.flushes.driver {
-            Driver::Task { .. } => job.run()?,
+            Driver::Task { .. } => job.run(),
             Driver::Thread => self.flushes.sync = Some(spawn_blocking(move || job.run())),
         }
-        Ok(())
     }
 
-    async fn finish_sync(&mut self) -> Result<(), StorageFailure> {
-        let Some(sync) = self.flushes.sync.take() else { return Ok(()) };
-        sync.await.map_err(|error| StorageFailure::Fatal(error.to_string()))?
+    async fn finish_sync(&mut self) {
+        if let Some(sync) = self.flushes.sync.take() {
+            drop(sync.await);
+        }
     }
 
-    /// Whether background flushes have work left.
+    /// Whether background flushes have work left that they can do.
     pub(crate) fn has_dirty_entries(&self) -> bool {
-        !self.flushes.is_empty()
+        !self.flushes.is_empty() && !self.failures.is_stalled
     }
 
     /// Syncs what was flushed, and records the entries that are still dirty as losses (C1).
-    pub(crate) async fn finish_close(&mut self) -> Result<(), StorageFailure> {
+    pub(crate) async fn finish_close(&mut self) {
         self.remove_damaged();
         let bytes = self.cache.usage().dirty_bytes;
         if bytes > 0 {
@@ -271,7 +281,7 @@ impl CacheKeeper {
             let dirty = (0..entries.len()).filter(|position| !entries.has(*position, EntryFlags::FLUSHED));
             self.cache.losses.record(slot, dirty.map(|position| entries.version_at(position).hlc).max().unwrap_or_default());
         }
-        self.finish_sync().await?;
-        self.files.take_sync_job(Stream::Background).run()
+        self.finish_sync().await;
+        self.files.take_sync_job(Stream::Background).run();
     }
 }

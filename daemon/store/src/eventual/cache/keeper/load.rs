@@ -8,10 +8,10 @@ use isochrone_ident::Slot;
 
 use super::eviction::EvictionPolicy;
 use super::flush::FlushQueue;
+use super::full_disk::WriteFailures;
 use super::{CacheKeeper, Evictions};
 use crate::eventual::cache::Cache;
 use crate::eventual::cache::block::{BlockPosition, BlockRecord, EntryHead, FileId, Location, read_heads};
-use crate::eventual::cache::directory::CacheDirectory;
 use crate::eventual::cache::entries::{FlushedEntry, Ticket};
 use crate::eventual::cache::files::CacheFiles;
 use crate::eventual::cache::policies::CachePolicies;
@@ -60,14 +60,20 @@ impl LoadBatch {
 impl CacheKeeper {
     /// Loads the live records into `cache`, oldest first, and deletes the files that have none. Records that are missing or damaged are
     /// losses (C1).
-    pub(crate) fn open(cache: Arc<Cache>, medium: &Medium, layers: &RowLayers, options: &StoreOptions) -> Result<Self, OpenError> {
+    pub(crate) fn open(
+        cache: Arc<Cache>,
+        medium: &Medium,
+        margin_bytes: u64,
+        layers: &RowLayers,
+        options: &StoreOptions,
+    ) -> Result<Self, OpenError> {
         let refused = |error: io::Error| medium.refused(&format!("cannot read its cache files: {error}"));
-        let directory = CacheDirectory::of(medium);
-        let present = directory.list().map_err(refused)?;
-        let (files, is_damaged) = CacheFiles::read(directory, Arc::clone(&cache.files), layers, cache.budget_bytes, options.seed)
-            .map_err(|error| medium.refused(&error.to_string()))?;
+        let (files, is_damaged) =
+            CacheFiles::read(medium, margin_bytes, Arc::clone(&cache.files), layers, cache.budget_bytes, options.seed)
+                .map_err(|error| medium.refused(&error.to_string()))?;
         let policies = Arc::new(CachePolicies::read(layers).map_err(|error| medium.refused(&error.to_string()))?);
         cache.policies.store(Arc::clone(&policies));
+        let present = files.directory.list().map_err(refused)?;
         let wanted = files.live.files();
         for id in present.iter().filter(|id| !wanted.contains(id)) {
             files.delete(*id);
@@ -76,6 +82,8 @@ impl CacheKeeper {
             cache,
             files,
             eviction: EvictionPolicy::new(),
+            evicted: Evictions::default(),
+            failures: WriteFailures::new(options.full_retry),
             policies,
             are_policies_saved: true,
             flushes: FlushQueue::new(options.driver),
@@ -135,7 +143,8 @@ impl CacheKeeper {
         }
         tickets.into_iter().flatten().for_each(|ticket| self.eviction.queue_loaded(ticket));
         // The budgets may have been lowered since the last run.
-        self.evict((options.wall)(), 2 * batch.records.len(), &mut Evictions::default());
+        self.evict((options.wall)(), 2 * batch.records.len());
+        self.take_evictions();
     }
 
     /// Returns the entry's ticket, unless it is pinned.

@@ -6,6 +6,7 @@
 mod compaction;
 mod eviction;
 mod flush;
+mod full_disk;
 mod load;
 mod staged;
 
@@ -21,10 +22,10 @@ use super::files::CacheFiles;
 use super::pending::{ClaimedValue, ClaimedWrite, PendingFacts};
 use super::policies::CachePolicies;
 use crate::eventual::cached_read::{PREFETCH_KEYS, PrefetchList};
-use crate::log::checkpoint::StorageFailure;
 use eviction::EvictionPolicy;
 pub(crate) use eviction::Evictions;
 use flush::FlushQueue;
+use full_disk::WriteFailures;
 pub(crate) use staged::{StagedChange, StagedChanges};
 
 /// The maximum number of pending writes that one commit registers. It bounds a commit's duration.
@@ -37,6 +38,9 @@ pub(crate) struct CacheKeeper {
     cache: Arc<Cache>,
     files: CacheFiles,
     eviction: EvictionPolicy,
+    /// The evictions that the committer has yet to report.
+    evicted: Evictions,
+    failures: WriteFailures,
     /// The namespaces' policies that the entries' flags reflect.
     policies: Arc<CachePolicies>,
     are_policies_saved: bool,
@@ -161,20 +165,25 @@ impl CacheKeeper {
         }
     }
 
-    /// Evicts, flushes and compacts, each for a bounded time. Evicted keys are added to `evicted`. Returns whether work remains.
-    pub(crate) async fn maintain(&mut self, now: WallMicros, evicted: &mut Evictions) -> Result<bool, StorageFailure> {
+    /// Evicts, flushes and compacts, each for a bounded time. Returns whether work remains.
+    pub(crate) async fn maintain(&mut self, now: WallMicros) -> bool {
         if !self.cache.is_in_use() {
-            return Ok(false);
+            return false;
         }
         let steps = STEPS_MIN + STEPS_PER_WRITE * std::mem::take(&mut self.writes);
-        self.evict(now, steps, evicted);
-        let result = self.flush(steps).and_then(|()| self.compact());
+        self.evict(now, steps);
+        self.resume_writes();
+        self.flush(steps);
+        let is_compacting = !self.failures.is_paused() && self.compact();
         self.eviction.purge(&self.cache, steps);
         self.flushes.purge(&self.cache, steps);
         self.cache.borrow_memory();
-        let is_compacting = result?;
-        self.sync_in_background().await?;
-        Ok(is_compacting || self.is_over_budget() || self.is_flush_urgent() && self.has_dirty_entries())
+        self.sync_in_background().await;
+        is_compacting || self.is_over_budget() || self.is_flush_urgent() && self.has_dirty_entries()
+    }
+
+    pub(crate) fn take_evictions(&mut self) -> Evictions {
+        std::mem::take(&mut self.evicted)
     }
 
     /// The size of the cache files.

@@ -14,7 +14,6 @@ use crate::eventual::cache::policies::CachePolicies;
 use crate::eventual::cache::with_own_bytes;
 use crate::eventual::layers::RowLayer;
 use crate::eventual::memory::BorrowedName;
-use crate::log::checkpoint::StorageFailure;
 
 pub(crate) struct StagedChange {
     slot: Slot,
@@ -62,40 +61,43 @@ impl CacheKeeper {
     }
 
     /// Writes and syncs the records of this commit, and of earlier ones that had no frame. Returns the rows that the frame must include.
-    pub(crate) fn prepare_frame(&mut self, staged: &mut StagedChanges) -> Result<RowLayer, StorageFailure> {
-        self.flush_committed()?;
-        let mut written = Vec::new();
+    /// A record that cannot be written is installed as a dirty entry.
+    pub(crate) fn prepare_frame(&mut self, staged: &mut StagedChanges) -> RowLayer {
+        self.flush_committed();
+        let mut in_block = Vec::new();
         let mut planned = Vec::new();
-        for change in staged.values() {
+        for change in staged.values_mut() {
             let entries = self.cache.lock(change.slot);
             let outdated = entries.position_of(change.name()).and_then(|position| entries.location_at(position));
             drop(entries);
             planned.extend(outdated.map(|location| (location, false)));
             if let Some(record) = change.record_to_write(&self.policies) {
                 self.files.block.push(change.slot, change.name(), record);
+                in_block.push(change);
             }
             if self.files.is_block_full() {
-                written.extend(self.files.append(Stream::Committed)?);
+                self.write_staged(&mut in_block, &mut planned);
             }
         }
-        written.extend(self.files.append(Stream::Committed)?);
-        self.files.take_sync_job(Stream::Committed).run()?;
-        for (change, (head, location)) in staged.values_mut().filter(|change| change.record_to_write(&self.policies).is_some()).zip(written)
-        {
+        self.write_staged(&mut in_block, &mut planned);
+        self.files.take_sync_job(Stream::Committed).run();
+        self.unsaved_rows(&planned)
+    }
+
+    /// Writes the block, which has the records of `changes`.
+    fn write_staged(&mut self, changes: &mut Vec<&mut StagedChange>, planned: &mut Vec<(Location, bool)>) {
+        let written = self.files.append(Stream::Committed).inspect_err(|error| self.failures.record(error));
+        for (change, (head, location)) in changes.drain(..).zip(written.unwrap_or_default()) {
             change.written = Some(FlushedEntry::new(head, location));
             planned.push((location, true));
         }
-        Ok(self.unsaved_rows(&planned))
     }
 
-    /// Returns the rows that a checkpoint must include, because it has the other rows of commits that had no frame. On a full disk, the
-    /// records of those commits stay dirty.
-    pub(crate) fn prepare_checkpoint(&mut self) -> Result<RowLayer, String> {
-        let flushed = self.flush_committed();
-        match self.files.take_sync_job(Stream::Committed).run().and(flushed) {
-            Ok(()) | Err(StorageFailure::Full(_)) => Ok(self.unsaved_rows(&[])),
-            Err(StorageFailure::Fatal(detail)) => Err(detail),
-        }
+    /// Returns the rows that a checkpoint must include, because it has the other rows of commits that had no frame.
+    pub(crate) fn prepare_checkpoint(&mut self) -> RowLayer {
+        self.flush_committed();
+        self.files.take_sync_job(Stream::Committed).run();
+        self.unsaved_rows(&[])
     }
 
     fn unsaved_rows(&self, planned: &[(Location, bool)]) -> RowLayer {

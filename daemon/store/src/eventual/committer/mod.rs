@@ -6,6 +6,9 @@
 //!   the segment is full or old ──> the WAL rotates to its other half, and a thread checkpoints the segment
 //! ```
 
+mod close;
+mod disk_space;
+
 use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,7 +27,6 @@ use super::engine::{EventualCheckpointer, EventualEngine, EventualSegment};
 use super::frames;
 use super::job::{AppliedJob, CommitJob, JobResponse};
 use super::layers::RowLayer;
-use super::losses::LOSSES;
 use super::memory::BorrowedName;
 use super::shared::EventualShared;
 use super::tables::{EventualSums, RowTable, write_sums};
@@ -32,6 +34,7 @@ use super::work::{AllowedFormats, CommitChanges, CommitWork, CommitterState};
 use super::write_set::{Changed, Committed, Outcome};
 use crate::disk::{DiskHealth, is_full};
 use crate::log::checkpoint::{CheckpointRunner, StorageFailure};
+use crate::log::reserve::DiskReserve;
 use crate::log::wal::{self, WriteAheadLog, new_frame};
 use crate::{Driver, StoreOptions, WriteError};
 
@@ -60,6 +63,8 @@ struct CommitInputs {
     now: WallMicros,
     formats: AllowedFormats,
     should_migrate: bool,
+    /// How much new durable data the disk has space for.
+    disk_bytes: u64,
 }
 
 /// A batch that has been applied but is not visible yet.
@@ -103,6 +108,9 @@ pub(crate) struct EventualCommitter {
     frame: Vec<u8>,
     checkpoints: CheckpointRunner<EventualCheckpointer>,
     tables_health: Arc<DiskHealth>,
+    reserve: Arc<DiskReserve>,
+    /// Whether the last durable write was rejected for lack of disk space.
+    is_disk_full: bool,
     log_syncs: u64,
     state: CommitterState,
     keeper: CacheKeeper,
@@ -111,7 +119,7 @@ pub(crate) struct EventualCommitter {
     unsynced_since: Option<Instant>,
     /// The time of the first row in the current segment.
     segment_started: Option<Instant>,
-    /// The disk was full, and writes are not tried again before this time.
+    /// Even the reserve was used up, and no write is tried again before this time.
     full_until: Option<Instant>,
     failed: Option<String>,
     needs_cleanup: bool,
@@ -131,6 +139,8 @@ impl EventualCommitter {
         queue: mpsc::Receiver<CommitJob>,
     ) -> Self {
         let tables_health = Arc::clone(engine.health());
+        let reserve = Arc::clone(engine.reserve());
+        let segment_started = (!shared.layers().fresh.is_empty()).then(Instant::now);
         let checkpointer = EventualCheckpointer { engine, shared: Arc::clone(&shared), options: options.clone() };
         Self {
             shared,
@@ -139,13 +149,15 @@ impl EventualCommitter {
             frame: new_frame(),
             checkpoints: CheckpointRunner::new(checkpointer, false),
             tables_health,
+            reserve,
+            is_disk_full: false,
             log_syncs: 0,
             state,
             keeper,
             counting: DigestCounting::new(options.digest_key),
             options,
             unsynced_since: None,
-            segment_started: None,
+            segment_started,
             full_until: None,
             failed: None,
             needs_cleanup: false,
@@ -154,8 +166,12 @@ impl EventualCommitter {
         }
     }
 
-    /// Runs until the store is closed or its last handle is dropped.
-    pub(crate) async fn run(mut self) {
+    /// Runs until the store is closed or its last handle is dropped. `interrupted` is the checkpoint that the last run left unfinished.
+    pub(crate) async fn run(mut self, interrupted: Option<EventualSegment>) {
+        self.reserve.cover(self.debt(), 0);
+        if let Some(Err(detail)) = interrupted.map(|segment| self.checkpoints.begin(segment)) {
+            self.fail(&detail);
+        }
         self.update_meters();
         while let Some(mut jobs) = self.next().await {
             let close = take_close(&mut jobs);
@@ -296,28 +312,28 @@ impl EventualCommitter {
     }
 
     async fn maintain_cache(&mut self) {
-        let expiry_observer = self.shared.expiry_observer.get();
-        let skew_micros = expiry_observer.map_or(0, |(skew_ms, _)| skew_ms.saturating_mul(1000));
-        let mut evicted = Evictions::default();
-        let result = self.keeper.maintain(WallMicros((self.shared.wall)().0.saturating_sub(skew_micros)), &mut evicted).await;
-        self.notify_observer(&evicted.expired);
-        self.notify_observer(&evicted.others);
-        for run in evicted.others.chunk_by(|one, next| one.ns == next.ns) {
-            *lock(&self.shared.evictions).entry(run[0].ns.clone()).or_default() += run.len() as u64;
-        }
-        if !evicted.expired.is_empty()
-            && let Some((_, observer)) = expiry_observer
-        {
-            observer(&evicted.expired);
-        }
+        let skew_micros = self.shared.expiry_observer.get().map_or(0, |(skew_ms, _)| skew_ms.saturating_mul(1000));
+        let has_work = self.keeper.maintain(WallMicros((self.shared.wall)().0.saturating_sub(skew_micros))).await;
+        self.report_evictions();
         if self.keeper.needs_frame() {
             self.unsynced_since.get_or_insert_with(Instant::now);
         }
-        match result {
-            Ok(has_work) => self.needs_cleanup |= has_work || self.should_migrate(),
-            Err(failure) => drop(self.record_failure(failure)),
-        }
+        self.needs_cleanup |= has_work || self.should_migrate();
         self.update_meters();
+    }
+
+    fn report_evictions(&mut self) {
+        let Evictions { expired, others } = self.keeper.take_evictions();
+        self.notify_observer(&expired);
+        self.notify_observer(&others);
+        for run in others.chunk_by(|one, next| one.ns == next.ns) {
+            *lock(&self.shared.evictions).entry(run[0].ns.clone()).or_default() += run.len() as u64;
+        }
+        if !expired.is_empty()
+            && let Some((_, observer)) = self.shared.expiry_observer.get()
+        {
+            observer(&expired);
+        }
     }
 
     fn notify_observer(&self, changed: &[Changed]) {
@@ -348,6 +364,7 @@ impl EventualCommitter {
         }
         let started = Instant::now();
         let inputs = CommitInputs {
+            disk_bytes: self.reserve_disk_space(jobs).await?,
             trim_through: Sequence(self.shared.trim_through.load(Ordering::Acquire)),
             now: (self.shared.wall)(),
             should_migrate: self.should_migrate(),
@@ -382,6 +399,7 @@ impl EventualCommitter {
     fn apply_batch(&self, batch: &CommitBatch, inputs: CommitInputs) -> Result<AppliedBatch, redb::Error> {
         let layers = self.shared.layers();
         let mut work = CommitWork::on(&layers, &self.state, &self.counting, &self.options, &self.shared, inputs.formats);
+        work.limit_disk_bytes(inputs.disk_bytes);
         work.set_facts(&batch.facts);
         let last_registered = batch.claimed.iter().filter_map(|claimed| work.register(&claimed.pending, claimed.value?)).max();
         let results = batch.jobs.iter().map(|job| job.apply(&mut work, &self.shared)).collect::<Result<_, _>>()?;
@@ -395,7 +413,7 @@ impl EventualCommitter {
     /// Reopens the tables after redb started to reject reads. A running checkpoint hits the same error, and reopens them itself.
     async fn reopen_tables(&mut self) -> Result<(), StorageFailure> {
         self.wal.suspend_throttling();
-        while self.checkpoints.is_in_progress() && !self.checkpoints.is_waiting_for_space() {
+        while self.checkpoints.is_running() {
             self.checkpoints.progress().await.map_err(StorageFailure::Fatal)?;
         }
         let shared = Arc::clone(&self.shared);
@@ -428,6 +446,7 @@ impl EventualCommitter {
     async fn finish(&mut self, changes: CommitChanges, sync: bool) -> Result<(), StorageFailure> {
         let CommitChanges { batch, ledger, fronts, slots, touched, registered, mut staged, differences, recount, decoded } = changes;
         let (persisted, batch) = self.persist(batch, &mut staged, (&ledger, &slots), &touched, sync).await?;
+        self.report_evictions();
         let has_changed = !batch.is_empty();
         if has_changed {
             self.segment_started.get_or_insert_with(Instant::now);
@@ -466,7 +485,7 @@ impl EventualCommitter {
     /// Slows writers to the checkpoint's speed once the next segment is half full.
     async fn apply_backpressure(&self) {
         // On a full disk writes are rejected, and should fail without delay.
-        if !self.checkpoints.is_in_progress() || self.checkpoints.is_waiting_for_space() {
+        if !self.checkpoints.is_running() {
             return;
         }
         let percent_of = |used: u64, most: u64| u32::try_from(used.saturating_mul(100) / most.max(1)).unwrap_or(100).min(100);
@@ -491,11 +510,14 @@ impl EventualCommitter {
             self.free_wal_space().await?;
         }
         let cache_bytes_max = self.options.fresh_bytes_max().min(UNSYNCED_BYTES_MAX as u64);
+        let frame_bytes = self.frame.len() + batch.bytes() as usize;
+        // A write is acknowledged before its sync only if its frame has space.
         let sync = sync
-            || self.frame.len() as u64 + batch.bytes() >= UNSYNCED_BYTES_MAX as u64
-            || self.keeper.unsynced_bytes(staged) as u64 >= cache_bytes_max;
+            || frame_bytes >= UNSYNCED_BYTES_MAX
+            || self.keeper.unsynced_bytes(staged) as u64 >= cache_bytes_max
+            || !self.wal.make_space(frame_bytes);
         if sync {
-            batch.absorb(self.keeper.prepare_frame(staged)?);
+            batch.absorb(self.keeper.prepare_frame(staged));
         }
         let before = self.frame.len();
         frames::append(&batch, &mut self.frame);
@@ -521,7 +543,11 @@ impl EventualCommitter {
 
     /// Writes the frame and syncs it.
     async fn log(&mut self) -> Result<(), StorageFailure> {
-        while !self.wal.fits(&self.frame) {
+        while !self.wal.make_space(self.frame.len()) {
+            let needs_reserve = self.wal.bytes() == 0 || self.checkpoints.is_waiting_for_space();
+            if needs_reserve && self.wal.fits(self.frame.len()) {
+                break;
+            }
             self.free_wal_space().await?;
         }
         self.log_syncs += 1;
@@ -567,7 +593,7 @@ impl EventualCommitter {
 
     /// Ends the segment and starts its checkpoint.
     fn rotate(&mut self, large: Option<(RowLayer, Vec<Changed>)>) -> Result<(), String> {
-        let cache_rows = self.keeper.prepare_checkpoint()?;
+        let cache_rows = self.keeper.prepare_checkpoint();
         self.segment_started = None;
         let mark = self.wal.rotate(self.options.seed);
         let slots = self.state.slots.take_changed();
@@ -606,6 +632,8 @@ impl EventualCommitter {
         if matches!(error, WriteError::Full(_)) {
             self.shared.meters.refused_full.add(jobs.len() as u64);
             self.keeper.requeue_pending(claimed, facts);
+            self.keeper.drop_outdated_files();
+            self.report_evictions();
         }
         jobs.into_iter().for_each(|job| job.refuse(error.clone()));
     }
@@ -616,7 +644,7 @@ impl EventualCommitter {
             StorageFailure::Full(detail) => {
                 self.needs_cleanup = false;
                 self.full_until = Some(Instant::now() + self.options.full_retry);
-                tracing::warn!(detail, "the store's disk is full: writes are rejected, reads continue");
+                tracing::warn!(detail, "the disk is full and the store's reserve is used up: all writes are rejected, reads continue");
                 self.shared.cache.set_open(false);
                 WriteError::Full(format!("{detail}; free some disk space"))
             }
@@ -633,68 +661,6 @@ impl EventualCommitter {
         self.failed = Some(detail.to_owned());
         tracing::error!(detail, "the store's disk has failed: no more writes are accepted");
         (self.options.on_fatal)(detail.to_owned());
-    }
-
-    /// Syncs outstanding writes, checkpoints so that the next start has nothing to replay, and closes the file.
-    async fn close(mut self) {
-        self.wal.disable_throttling();
-        self.flush_all().await;
-        if self.unsynced_since.is_some() {
-            self.commit(Vec::new(), true).await;
-        }
-        if let Err(failure) = self.keeper.finish_close().await {
-            self.record_failure(failure);
-        }
-        self.save_losses().await;
-        if self.failed.is_none()
-            && let Err(error) = self.final_checkpoint().await
-        {
-            tracing::warn!(error, "the store's final checkpoint failed; the next start will replay the write-ahead log");
-        }
-        self.checkpoints.close().await;
-    }
-
-    /// Flushes dirty values until none is left or `write_back_deadline` passes.
-    async fn flush_all(&mut self) {
-        self.is_closing = true;
-        self.shared.cache.is_closing.store(true, Ordering::Relaxed);
-        let cache = Arc::clone(&self.shared.cache);
-        let deadline = Instant::now() + self.options.write_back_deadline;
-        let mut is_failing = self.refusal().is_some();
-        cache.set_open(false);
-        while !is_failing && Instant::now() < deadline && (!cache.pending.is_empty() || self.keeper.has_dirty_entries()) {
-            self.commit(Vec::new(), false).await;
-            is_failing = self.failed.is_some() || self.full_until.is_some();
-        }
-    }
-
-    /// Stores the slots' losses, after the last eviction. Without them, the next start assumes a crash.
-    async fn save_losses(&mut self) {
-        if !self.shared.cache.pending.is_empty() {
-            return;
-        }
-        while let Some(saved) = self.shared.losses.saved()
-            && self.refusal().is_none()
-        {
-            let row_bytes = self.state.ledger.evictable_bytes;
-            let is_evicting =
-                row_bytes > 0 && row_bytes + self.shared.cache.usage().cost > self.options.evictable_bytes_max && self.needs_cleanup;
-            let facts = if is_evicting { Vec::new() } else { vec![(LOSSES, Some(saved))] };
-            let batch = CommitBatch { jobs: Vec::new(), claimed: Vec::new(), facts };
-            if let Err(failure) = self.try_commit(&batch, true).await {
-                self.fail_batch(CommitBatch { facts: Vec::new(), ..batch }, failure);
-            }
-            if !is_evicting {
-                return;
-            }
-        }
-    }
-
-    async fn final_checkpoint(&mut self) -> Result<(), String> {
-        while self.checkpoints.is_in_progress() && !self.checkpoints.is_waiting_for_space() {
-            self.checkpoints.progress().await?;
-        }
-        if self.segment_started.is_some() && !self.checkpoints.is_in_progress() { self.rotate(None) } else { Ok(()) }
     }
 }
 

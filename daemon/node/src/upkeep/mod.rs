@@ -1,5 +1,7 @@
 //! Background maintenance: trims the operation log, publishes the stable time, and collects tombstones and expired values (E7, E8).
 
+mod flushed_keys;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +26,7 @@ use crate::options::Mutation;
 use crate::watch::WatchService;
 use crate::wire;
 use crate::wire::error::ExchangeError;
+pub(crate) use flushed_keys::free_flushed_keys;
 
 /// The number of checkpoints kept to compute the stable watermark.
 const CHECKPOINTS: usize = 256;
@@ -75,6 +78,9 @@ pub(crate) async fn watermarks(context: Arc<StoreUpkeep>) {
 /// key whose tombstone has been dropped.
 async fn promise(context: &StoreUpkeep, frontier: &mut Frontier, head: Sequence) {
     context.anti_entropy.bound_log(head);
+    if context.redis.strong_path.strong.store.stats().is_full {
+        context.store.give_up_disk_space();
+    }
     let (trimmed, delivered) = {
         let mut delivery = lock(&context.operations.delivery);
         (delivery.trim(head), delivery.delivered(head))

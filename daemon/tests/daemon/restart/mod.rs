@@ -1,101 +1,19 @@
-//! M17. A real daemon is replaced by a new process, as the systemd unit does it.
+//! M17. A real daemon is replaced by a new process.
 
-use std::fs::{self, OpenOptions};
-use std::net::SocketAddr;
-use std::process::{Child, Stdio};
+mod failures;
+mod supervised;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use isochrone_test_origin::{Origin, Reply, free_address, until};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::block_in_place;
 
-use crate::http3::client::{Client, read_response, trusting};
-use crate::operators::{certificates, isochrone};
-use crate::send_signal;
-
-struct Daemon {
-    dir: tempfile::TempDir,
-    supervisor: Option<Child>,
-    starts: usize,
-    https: SocketAddr,
-    plain: SocketAddr,
-    api: SocketAddr,
-}
-
-impl Daemon {
-    fn start(origin: &Origin, proxy_settings: &str) -> Self {
-        let dir = tempfile::tempdir().expect("a directory");
-        let [https, plain, api, peer] = [(); 4].map(|()| free_address());
-        let (ca, own) = certificates();
-        own.write(dir.path(), "node").expect("written");
-        ca.write(dir.path(), "ca").expect("written");
-        let text = format!(
-            "node = {{ region = 'us-east', data_dir = 'data' }}\nhttp.listen = '{api}'\nadmin.listen = '127.0.0.1:0'\n\
-             peer = {{ listen = '{peer}', ca = 'ca.crt', cert = 'node.crt', key = 'node.key' }}\n\
-             [proxy]\nlisten = '{https}'\nplain_listen = '{plain}'\ntls = {{ cert = 'node.crt', key = 'node.key' }}\nthreads = 2\n\
-             to = '{}'\npurge_clients = ['127.0.0.1']\n{proxy_settings}\n",
-            origin.url()
-        );
-        fs::write(dir.path().join("node.toml"), text).expect("written");
-        let mut daemon = Self { dir, supervisor: None, starts: 0, https, plain, api };
-        daemon.restart();
-        daemon
-    }
-
-    fn count(&self, text: &str) -> usize {
-        fs::read_to_string(self.dir.path().join("log")).unwrap_or_default().matches(text).count()
-    }
-
-    /// Ends the supervisor with the unit's restart signal, and starts the next.
-    fn launch(&mut self) -> &mut Child {
-        if let Some(mut supervisor) = self.supervisor.take() {
-            send_signal("-INT", supervisor.id());
-            assert!(supervisor.wait().expect("ended").success());
-        }
-        let log = OpenOptions::new().append(true).create(true).open(self.dir.path().join("log")).expect("opened");
-        let mut serve = isochrone();
-        serve.args(["serve", "--supervise", "--config", "node.toml"]).current_dir(&self.dir);
-        self.supervisor.insert(serve.stdout(Stdio::null()).stderr(log).spawn().expect("started"))
-    }
-
-    fn restart(&mut self) {
-        block_in_place(|| {
-            self.launch();
-            self.starts += 1;
-            until("it is ready", || self.count(": ready") == self.starts);
-        });
-    }
-
-    async fn http3(&self) -> Client {
-        let ca = isochrone_pem::certificates(&fs::read(self.dir.path().join("ca.crt")).expect("read")).expect("PEM");
-        Client::at(trusting(&ca[0]), self.https, "127.0.0.1").await.expect("connected")
-    }
-}
-
-impl Drop for Daemon {
-    fn drop(&mut self) {
-        if let Some(supervisor) = &mut self.supervisor {
-            let _ = supervisor.kill();
-            let _ = supervisor.wait();
-        }
-        if std::thread::panicking() {
-            eprintln!("{}", fs::read_to_string(self.dir.path().join("log")).unwrap_or_default());
-        }
-    }
-}
-
-/// Sends a request on a new connection, and returns the whole response.
-async fn send(to: SocketAddr, request: &str) -> String {
-    let mut stream = TcpStream::connect(to).await.expect("no connection is refused");
-    let text = format!("{request} HTTP/1.1\r\nhost: 127.0.0.1\r\nconnection: close\r\n\r\n");
-    stream.write_all(text.as_bytes()).await.expect("sent");
-    let mut response = String::new();
-    stream.read_to_string(&mut response).await.expect("a response");
-    response
-}
+use crate::http3::client::read_response;
+use supervised::{Daemon, send};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn m17_downloads_outlast_two_restarts_and_the_cache_stays_warm() {
@@ -104,7 +22,7 @@ async fn m17_downloads_outlast_two_restarts_and_the_cache_stays_warm() {
     let body = large.clone();
     let origin = Origin::start(move |request| Reply::fresh(if request.target == "/large" { body.clone() } else { "page".into() })).await;
     for settings in ["", "disk_dir = 'cache'"] {
-        let mut daemon = Daemon::start(&origin, settings);
+        let daemon = Daemon::start(&origin, settings);
         let before = origin.count("/page");
         send(daemon.plain, "GET /page").await;
         let client = daemon.http3().await;
@@ -120,7 +38,7 @@ async fn m17_downloads_outlast_two_restarts_and_the_cache_stays_warm() {
         assert!(send(daemon.plain, "GET /page").await.contains("; hit"), "{settings}");
         assert_eq!(origin.count("/page"), before + 1);
         assert_eq!(daemon.http3().await.get("https://127.0.0.1/page").await.status, 200);
-        assert_eq!(daemon.count("connections drained"), 0, "the second process forwards the first one's packets");
+        block_in_place(|| until("the second process exits, although the first has downloads", || daemon.processes().len() == 2));
         assert_eq!(read_response(head, &mut over_http3).await.expect("the whole body").body.len(), large.len());
         let mut rest = String::new();
         over_tcp.read_to_string(&mut rest).await.expect("read");
@@ -136,7 +54,7 @@ async fn m17_every_purge_and_write_during_restarts_takes_effect() {
     let current = version.clone();
     let origin = Origin::start(move |_| Reply::fresh(format!("version {}", current.load(Ordering::SeqCst)))).await;
     for settings in ["", "disk_dir = 'cache'"] {
-        let mut daemon = Daemon::start(&origin, settings);
+        let daemon = Daemon::start(&origin, settings);
         let Daemon { plain, api, .. } = daemon;
         let is_done = Arc::new(AtomicBool::new(false));
         let purges = tokio::spawn({
@@ -178,7 +96,7 @@ async fn m17_every_purge_and_write_during_restarts_takes_effect() {
 #[tokio::test(flavor = "multi_thread")]
 async fn m17_a_post_that_ends_in_the_old_process_invalidates_in_the_new_one() {
     let origin = Origin::start(|request| Reply::fresh(request.number.to_string())).await;
-    let mut daemon = Daemon::start(&origin, "");
+    let daemon = Daemon::start(&origin, "");
     send(daemon.plain, "GET /page").await;
     let mut post = TcpStream::connect(daemon.plain).await.expect("connected");
     post.write_all(b"POST /page HTTP/1.1\r\nhost: 127.0.0.1\r\ncontent-length: 2\r\n\r\na").await.expect("sent");
@@ -193,17 +111,60 @@ async fn m17_a_post_that_ends_in_the_old_process_invalidates_in_the_new_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broken_file_leaves_the_daemon_serving_and_a_killed_supervisor_does_not() {
+async fn m17_a_replaced_process_takes_no_new_request_on_an_old_connection() {
+    let origin = Origin::start(|_| Reply::fresh("page")).await;
+    let daemon = Daemon::start(&origin, "");
+    let mut kept = TcpStream::connect(daemon.plain).await.expect("connected");
+    kept.write_all(b"GET /before HTTP/1.1\r\nhost: 127.0.0.1\r\n\r\n").await.expect("sent");
+    let mut response = Vec::new();
+    while !response.ends_with(b"page") {
+        response.push(kept.read_u8().await.expect("a response"));
+    }
+    daemon.restart();
+    tokio::time::sleep(isochrone_proxy::internal::LAST_REQUEST_WAIT + Duration::from_secs(1)).await;
+    drop(kept.write_all(b"GET /after HTTP/1.1\r\nhost: 127.0.0.1\r\n\r\n").await);
+    assert!(kept.read_u8().await.is_err(), "the connection is closed");
+    assert_eq!(origin.count("/after"), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn m17_redis_clients_get_a_reply_or_a_closed_connection_and_each_reply_counts() {
+    let origin = Origin::start(|_| Reply::fresh("page")).await;
+    let redis = free_address();
+    let daemon = Daemon::start(&origin, &format!("[redis]\nlisten = '{redis}'"));
+    let is_done = Arc::new(AtomicBool::new(false));
+    let count_up = |key: usize, is_done: Arc<AtomicBool>| async move {
+        let mut count = 0;
+        while !is_done.load(Ordering::SeqCst) {
+            let mut stream = BufReader::new(TcpStream::connect(redis).await.expect("no connection is refused"));
+            while !is_done.load(Ordering::SeqCst) {
+                drop(stream.write_all(format!("INCR {key}\r\n").as_bytes()).await);
+                let mut reply = String::new();
+                if stream.read_line(&mut reply).await.unwrap_or(0) == 0 {
+                    break;
+                }
+                count += 1;
+                assert_eq!(reply, format!(":{count}\r\n"));
+            }
+        }
+        count
+    };
+    let clients = Vec::from_iter((0..4).map(|key| tokio::spawn(count_up(key, is_done.clone()))));
+    for _ in 0..3 {
+        daemon.restart();
+    }
+    is_done.store(true, Ordering::SeqCst);
+    for client in clients {
+        assert!(client.await.expect("no command fails") > 0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn m17_the_unit_of_0_5_0_restarts_by_replacing_the_supervisor() {
     let origin = Origin::start(|_| Reply::fresh("page")).await;
     let mut daemon = Daemon::start(&origin, "");
-    let key = daemon.dir.path().join("node.key");
-    let saved = fs::read(&key).expect("read");
-    fs::write(&key, "broken").expect("written");
-    assert!(!daemon.launch().wait().expect("ended").success());
-    daemon.supervisor = None;
     assert!(send(daemon.api, "PUT /v1/kv/data/a").await.starts_with("HTTP/1.1 20"));
-    fs::write(&key, saved).expect("written");
+    daemon.replace_supervisor();
+    assert!(send(daemon.api, "GET /v1/kv/data/a").await.contains(" 200 "));
     daemon.restart();
-    send_signal("-KILL", daemon.supervisor.as_ref().expect("it runs").id());
-    block_in_place(|| until("the port closes", || std::net::TcpStream::connect(daemon.api).is_err()));
 }

@@ -1,0 +1,75 @@
+//! The committer's shutdown.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tokio::time::Instant;
+
+use super::{CommitBatch, EventualCommitter};
+use crate::eventual::losses::LOSSES;
+
+impl EventualCommitter {
+    /// Syncs outstanding writes, checkpoints so that the next start has nothing to replay, and closes the file.
+    pub(super) async fn close(mut self) {
+        self.wal.disable_throttling();
+        self.flush_all().await;
+        if self.unsynced_since.is_some() {
+            self.commit(Vec::new(), true).await;
+        }
+        self.keeper.finish_close().await;
+        self.save_losses().await;
+        if self.failed.is_none()
+            && let Err(error) = self.final_checkpoint().await
+        {
+            tracing::warn!(error, "the store's final checkpoint failed; the next start will replay the write-ahead log");
+        }
+        if self.full_until.is_some() {
+            self.keeper.drop_outdated_files();
+        }
+        self.checkpoints.close().await;
+    }
+
+    /// Flushes dirty values until none is left or `write_back_deadline` passes.
+    async fn flush_all(&mut self) {
+        self.is_closing = true;
+        self.full_until = None;
+        self.shared.cache.is_closing.store(true, Ordering::Relaxed);
+        let cache = Arc::clone(&self.shared.cache);
+        let deadline = Instant::now() + self.options.write_back_deadline;
+        let mut is_failing = self.refusal().is_some();
+        cache.set_open(false);
+        while !is_failing && Instant::now() < deadline && (!cache.pending.is_empty() || self.keeper.has_dirty_entries()) {
+            self.commit(Vec::new(), false).await;
+            is_failing = self.failed.is_some() || self.full_until.is_some();
+        }
+    }
+
+    /// Stores the slots' losses, after the last eviction. Without them, the next start assumes a crash.
+    async fn save_losses(&mut self) {
+        if !self.shared.cache.pending.is_empty() {
+            return;
+        }
+        while let Some(saved) = self.shared.losses.saved()
+            && self.refusal().is_none()
+        {
+            let row_bytes = self.state.ledger.evictable_bytes;
+            let is_evicting =
+                row_bytes > 0 && row_bytes + self.shared.cache.usage().cost > self.options.evictable_bytes_max && self.needs_cleanup;
+            let facts = if is_evicting { Vec::new() } else { vec![(LOSSES, Some(saved))] };
+            let batch = CommitBatch { jobs: Vec::new(), claimed: Vec::new(), facts };
+            if let Err(failure) = self.try_commit(&batch, true).await {
+                self.fail_batch(CommitBatch { facts: Vec::new(), ..batch }, failure);
+            }
+            if !is_evicting {
+                return;
+            }
+        }
+    }
+
+    async fn final_checkpoint(&mut self) -> Result<(), String> {
+        while self.checkpoints.is_running() {
+            self.checkpoints.progress().await?;
+        }
+        if self.segment_started.is_some() && !self.checkpoints.is_in_progress() { self.rotate(None) } else { Ok(()) }
+    }
+}
