@@ -1,10 +1,12 @@
 """Clients of the site, the API and the Redis listener. Each request opens a connection, verifies the certificate and is not retried."""
 
 import http.client
+import json
 import socket
 import ssl
 import threading
 import time
+import urllib.request
 from collections import Counter
 
 from hosts import CLIENTS, DNS, PUBLIC, run
@@ -23,6 +25,16 @@ def site_health(region):
     connection = http.client.HTTPConnection(PUBLIC[region], 80, timeout=5)
     connection.request("GET", "/.well-known/isochrone/health", headers={"Host": "shop.example"})
     return connection.getresponse().status
+
+
+def query_prometheus(expression):
+    with urllib.request.urlopen(f"http://localhost:9090/api/v1/query?query={expression}") as response:
+        return json.load(response)["data"]["result"]
+
+
+def alerts(region):
+    """Those whose condition holds, although most fire only after some minutes."""
+    return {row["metric"]["alertname"] for row in query_prometheus("ALERTS") if row["metric"]["instance"].startswith(region)}
 
 
 class Clients:
@@ -52,12 +64,15 @@ class Clients:
         assert (response.status, response.read()) == (200, f"<body>{path} for None".encode()), response.headers
         return response.headers["Cache-Status"]
 
-    def api(self, region, method, key, value=None):
+    def request(self, region, method, path, body=None):
         connection = http.client.HTTPSConnection(f"{region}.example.net", 8080, timeout=TIMEOUT, context=self.api_tls)
-        connection.request(method, f"/v1/kv/{key}", value, {"Authorization": f"Bearer {self.token}"})
+        connection.request(method, path, body, {"Authorization": f"Bearer {self.token}"})
         response = connection.getresponse()
-        body = response.read()
-        assert response.status < 300, (key, response.status, body)
+        return response.status, response.read()
+
+    def api(self, region, method, key, value=None):
+        status, body = self.request(region, method, f"/v1/kv/{key}", value)
+        assert status < 300, (status, body)
         return body.decode()
 
     def redis_set(self, region, key):
@@ -65,11 +80,16 @@ class Clients:
         with self.api_tls.wrap_socket(socket.create_connection((host, 6379), TIMEOUT), server_hostname=host) as connection:
             connection.sendall(f"AUTH {self.token}\r\nSET {key} 1\r\n".encode())
             replies = connection.makefile("rb")
-            assert [replies.readline(), replies.readline()] == [b"+OK\r\n"] * 2
+            lines = [replies.readline(), replies.readline()]
+            assert lines == [b"+OK\r\n"] * 2, lines
 
-    def download(self, region, seconds):
-        response = self.open(region, f"/download/{10 * seconds}/{time.time()}")
+    def download(self, region, seconds, cache_control="max-age=3600"):
+        response = self.open(region, f"/download/{10 * seconds}/{cache_control}/{time.time()}")
         assert response.read() == DOWNLOAD_PIECE * 10 * seconds
+
+    def download_uncacheable(self, region, seconds):
+        """It cannot be resumed. Two in three pass through another region's daemon, which is the home of their URL."""
+        self.download(region, seconds, "no-store")
 
     def read_events(self, region, seconds):
         response = self.open(region, "/events", headers={"Accept": "text/event-stream"})

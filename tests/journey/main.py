@@ -1,17 +1,15 @@
 """The journey of an operator. Usage: main.py STATE PACKAGE OLD_PACKAGE. Run it through ./run."""
 
-import json
 import re
 import shutil
 import sys
 import time
-import urllib.request
 from functools import partial
 from pathlib import Path
 
 import manual
 import services
-from clients import Clients, Load, resolve, site_health
+from clients import Clients, Load, alerts, query_prometheus, resolve, site_health
 from hosts import NAMES, PUBLIC, Host, private, run, start_router, until
 
 # As docs/nearest-region.md states them, for deploy/gdnsd.
@@ -20,6 +18,8 @@ TTL_SECONDS = 10
 PAUSE_SECONDS = 1
 # Longer than http.drain_timeout.
 STREAM_SECONDS = 40
+# The running process removes that socket when it begins to hand over.
+KILL_SUCCESSOR = "while [ -S /var/lib/isochrone/handover.sock ]; do :; done; pkill -KILL -n -u isochrone"
 WITH_PEBBLE = '[acme]\ndirectory = "https://ca.internal:14000/dir"\n\n[[origin]]'
 
 
@@ -46,20 +46,19 @@ class Journey:
         for name in names:
             self.hosts[name].wait_for_boot()
 
-    def add_site(self, site_ca, api_ca, change):
-        self.manual.follow("Add the site", change=change)
-        self.clients = Clients(site_ca, api_ca, (self.hosts["us"].home / "shop.token").read_text().strip())
-        until("every region has the certificate", lambda: all(map(self.clients.has_certificate, NAMES)), 120)
-
-    def set_up(self):
-        self.boot(NAMES, self.package)
+    def create_cluster(self, package):
+        self.boot(NAMES, package)
         self.manual.follow("Install")
         self.manual.follow("Create the cluster")
         self.manual.follow("Save the keys")
         run("curl", "-sSf", "--cacert", "ca.crt", "-o", "site-ca.crt", "https://ca.internal:15000/roots/0", cwd=self.work)
-        self.add_site(
-            self.work / "site-ca.crt", self.workstation / "https-ca.crt", lambda script: script.replace("[[origin]]", WITH_PEBBLE)
-        )
+        self.manual.follow("Add the site", change=lambda script: script.replace("[[origin]]", WITH_PEBBLE))
+        token = (self.hosts["us"].home / "shop.token").read_text().strip()
+        self.clients = Clients(self.work / "site-ca.crt", self.workstation / "https-ca.crt", token)
+        until("every region has the certificate", lambda: all(map(self.clients.has_certificate, NAMES)), 120)
+
+    def set_up(self):
+        self.create_cluster(self.package)
         print(self.manual.follow("Back up and monitor"))
         assert (self.manual.commands, self.manual.edits) == (15, 1)
 
@@ -73,12 +72,8 @@ class Journey:
             assert "hit" in self.hosts[region].run("curl -ski --resolve 'shop.example:443:[::1]' https://shop.example/").stdout
         regions = run("curl", "-sS", "--cacert", "https-ca.crt", "https://eu.example.net:8080/v1/regions", cwd=self.workstation).stdout
         assert all(f"https://{region}.example.net:8080" in regions for region in NAMES), regions
-
-        def is_scraped():
-            with urllib.request.urlopen("http://localhost:9090/api/v1/query?query=sum(up)") as response:
-                return [row["value"][1] for row in json.load(response)["data"]["result"]] == ["3"]
-
-        until("Prometheus scrapes all daemons", is_scraped)
+        until("Prometheus scrapes all daemons", lambda: [row["value"][1] for row in query_prometheus("sum(up)")] == ["3"])
+        until("only the missing backup is reported", lambda: all(alerts(region) == {"IsochroneBackupMissing"} for region in NAMES), 150)
 
     def sign_in(self):
         site = manual.code("access-control.md", "Sign-in with oauth2-proxy", "toml").replace(
@@ -117,12 +112,12 @@ class Journey:
                 assert self.clients.api(region, "GET", f"data/{name}-{region}-{number}") == "1"
 
     def restart_under_load(self):
-        kinds = [self.clients.download, self.clients.read_events, self.clients.chat]
+        kinds = [self.clients.download, self.clients.download_uncacheable, self.clients.read_events, self.clients.chat]
         streams = {f"{kind.__name__} {region}": partial(kind, region, STREAM_SECONDS) for kind in kinds for region in NAMES}
         fetches = services.Application.requests["/"]
         with self.load("restart", streams) as load:
             self.manual.follow("Upgrade")
-            self.hosts["us"].run("sudo systemctl restart isochrone")
+            self.hosts["us"].run("sudo isochrone restart")
         assert not load.failures, load.failures
         assert max(load.slowest.values()) < PAUSE_SECONDS
         assert services.Application.requests["/"] == fetches, "the cache was cold"
@@ -130,18 +125,86 @@ class Journey:
         for host in self.hosts.values():
             until("the old processes exit", lambda host=host: host.run("pgrep -c -x isochrone").stdout == "2\n", 10)
 
-    def break_the_node_file(self):
+    def fail_to_restart(self):
         host = self.hosts["ap"]
-        host.run("sudo systemctl reload isochrone; echo 'typo' | sudo tee -a /etc/isochrone/isochrone.toml")
-        with self.load("typo") as load:
-            assert host.run("sudo systemctl reload isochrone", check=False).returncode != 0
-            assert host.run("sudo systemctl restart isochrone", check=False).returncode != 0
-            host.run("sudo sed -i /^typo/d /etc/isochrone/isochrone.toml; sudo systemctl restart isochrone")
+        node_file = "/etc/isochrone/isochrone.toml"
+        host.run(f"sudo systemctl reload isochrone; sudo cp {node_file} saved.toml")
+        # sshd has port 22, and the unit may not write to /etc.
+        mistakes = {"$a typo": "isochrone.toml", "s/:6379/:22/": "redis.listen", r'/^\[proxy\]/a log.file = "/etc/log"': "/etc/log"}
+        with self.load("mistakes") as load:
+            for edit, reason in mistakes.items():
+                host.run(f"sudo sed -i '{edit}' {node_file}")
+                failed = host.run("sudo isochrone restart", check=False)
+                assert failed.returncode != 0 and reason in failed.stdout, failed.stdout
+                assert "typo" not in edit or host.run("sudo systemctl reload isochrone", check=False).returncode != 0
+                host.run(f"sudo cp saved.toml {node_file}")
+            host.run("sudo isochrone restart")
         assert not load.failures, load.failures
+        with self.load("killed") as load:
+            failed = host.run(f"sudo sh -c '{KILL_SUCCESSOR}' & sudo isochrone restart", check=False)
+            assert failed.returncode != 0 and "the old process goes on" in failed.stdout, failed.stdout
+            time.sleep(3)
+        assert not [failure for failure in load.failures if not failure[0].endswith("ap") or failure[0] == "site ap"], load.failures
+        self.assert_no_write_is_lost("killed", load)
         # A stop ends every process, and a start brings the sockets back.
-        host.run("sudo systemctl stop isochrone.socket isochrone; ! pgrep -x isochrone")
+        host.run("sudo isochrone restart; sudo systemctl stop isochrone.socket isochrone; ! pgrep -x isochrone")
         host.run("sudo systemctl start isochrone")
         self.clients.page("ap", "/")
+
+    def hang_a_daemon(self):
+        host = self.hosts["ap"]
+        # The watchdog needs no operator.
+        for remedy in ["sudo isochrone restart", "true"]:
+            until("the old processes exit", lambda: host.run("pgrep -c -x isochrone").stdout == "2\n", 10)
+            with self.load(name := f"hung-{len(remedy)}") as load:
+                hung = host.run("pgrep -n -x isochrone").stdout.strip()
+                host.run(f"sudo kill -STOP {hung}; {remedy}")
+                until("it is killed", lambda hung=hung: host.run(f"test -e /proc/{hung}", check=False).returncode != 0, 45)
+                until("it serves again", lambda: host.run("sudo isochrone status", check=False).returncode == 0)
+            assert all(failure[0].endswith("ap") for failure in load.failures), load.failures
+            self.assert_no_write_is_lost(name, load)
+
+    def fill_a_disk(self):
+        host = self.hosts["ap"]
+        data = "/var/lib/isochrone"
+        host.run(f"sudo systemctl stop isochrone.socket isochrone; sudo cp -a {data} /var/lib/saved")
+        host.run(f"sudo mount -t tmpfs -o size=256M tmpfs {data}; sudo cp -aT /var/lib/saved {data}; sudo systemctl start isochrone")
+        self.clients.api("ap", "PUT", "data/doomed", "1")
+        with self.load("full") as load:
+            host.run(f"sudo dd if=/dev/zero of={data}/filler bs=1M || true")
+            until("new data is rejected", lambda: self.clients.request("ap", "PUT", f"/v1/kv/data/{time.time()}", "x" * 500_000)[0] == 507)
+            self.clients.api("ap", "DELETE", "data/doomed")
+            host.run("sudo isochrone lock job -- true; sudo isochrone restart")
+            assert self.clients.request("ap", "GET", "/v1/kv/data/doomed")[0] == 404
+            until("there are alerts", lambda: {"IsochroneDiskSpaceLow", "IsochroneNeedsAttention"} <= alerts("ap"), 120)
+            host.run(f"sudo rm {data}/filler")
+            until("it is accepted again", lambda: self.clients.request("ap", "PUT", "/v1/kv/data/large", "x" * 500_000)[0] < 300)
+        assert all(failure[0] == "api ap" and "507" in failure[1] for failure in load.failures), load.failures
+        until("all regions have the last write", lambda: self.clients.request("us", "GET", "/v1/kv/data/large")[0] == 200)
+        self.assert_no_write_is_lost("full", load)
+
+    def boot_a_clone(self):
+        host = self.hosts["eu"]
+        host.run(
+            "sudo systemctl stop isochrone.socket isochrone; sudo cp -a /var/lib/isochrone /var/lib/clone; sudo systemctl start isochrone"
+        )
+        ports = {"peer.listen": 1, "http.listen": 2, "admin.listen": 3, "redis.listen": 4, "proxy.listen": 5, "proxy.plain_listen": 6}
+        moved = " ".join(f"--set {setting}=0.0.0.0:1800{port}" for setting, port in ports.items())
+        serve = f"isochrone serve --config /etc/isochrone/isochrone.toml --set node.data_dir=/var/lib/clone {moved}"
+        with self.load("clone") as load:
+            host.run(f"sudo systemd-run --unit clone --uid isochrone --property Restart=on-failure {serve}")
+            until("the clone says what to do", lambda: "runs on a copy of the disk" in host.run("sudo journalctl -u clone").stdout)
+            time.sleep(15)
+            host.run("sudo systemctl stop clone; sudo rm -r /var/lib/clone")
+        assert not load.failures, load.failures
+        self.assert_no_write_is_lost("clone", load)
+
+    def break_the_site(self):
+        def is_reported():
+            assert self.clients.open("us", "/broken").status == 500
+            return {"IsochroneSiteFailing", "IsochroneProblem"} <= alerts("us")
+
+        until("there are alerts", is_reported, 120)
 
     def lose_the_origin(self):
         run("nft", f"add rule ip router faults ip saddr {private('eu')} tcp dport 3000 reject with tcp reset")
@@ -196,39 +259,17 @@ class Journey:
         until("the site is back", lambda: all(map(self.clients.has_certificate, NAMES)), 120)
         self.clients.page("ap", "/")
 
-    def set_up_the_last_release(self):
-        """As its own manual says. It gets no certificate from Pebble, so the site has a file."""
-        self.boot(NAMES, self.old_package)
-        self.manual.follow("Install")
-        self.manual.follow("Create the cluster", change=lambda script: script.replace(" --proxy --redis", ""))
-        listeners = manual.code("https.md", "A cluster", "toml") + manual.code("redis.md", "Turning it on", "toml")
-        listeners = listeners.replace("[certificates]\nacme = true", '[proxy.tls]\ncert = "shop.crt"\nkey = "shop.key"')
-        services.issue(self.work, "shop", "shop.example")
-        for host in self.hosts.values():
-            for name in ("shop.crt", "shop.key"):
-                shutil.copyfile(self.work / name, host.root / "etc/isochrone" / name)
-            host.run(f"sudo tee -a /etc/isochrone/isochrone.toml <<'END'\n{listeners}END")
-            host.run("sudo systemctl stop isochrone; sudo systemctl enable --now isochrone.socket; sudo systemctl start isochrone")
-        # It does not read client.env by itself.
-        self.hosts["us"].run("sed 's/^export //' <(sudo cat /etc/isochrone/client.env) | sudo tee -a /etc/environment")
-        self.hosts["us"].run("echo 'session required pam_env.so' | sudo tee -a /etc/pam.d/sudo")
-        cas = [(host.root / "etc/isochrone/https-ca.crt").read_text() for host in self.hosts.values()]
-        (self.work / "old-cas.crt").write_text("".join(cas))
-        self.add_site(self.work / "ca.crt", self.work / "old-cas.crt", lambda script: script.replace("acme = true", ""))
-
     def upgrade_under_load(self):
-        self.set_up_the_last_release()
+        self.create_cluster(self.old_package)
         for host in self.hosts.values():
             host.receive(self.package)
         with self.load("upgrade") as load:
-            assert "finished" in self.manual.follow("Upgrade")
-        # That release cannot hand over, and only the site's ports are systemd's.
-        print("failed requests:", dict(load.failures))
-        assert not [failure for failure in load.failures if failure[0].startswith("site")]
-        self.assert_no_write_is_lost("upgrade", load)
-        with self.load("upgraded") as load:
-            self.hosts["eu"].run("sudo systemctl restart isochrone")
+            output = self.manual.follow("Upgrade", change=lambda script: script.replace("isochrone restart", "systemctl restart isochrone"))
+            assert "finished" in output
+            self.hosts["eu"].run("sudo isochrone restart")
         assert not load.failures, load.failures
+        self.assert_no_write_is_lost("upgrade", load)
+        self.hosts["eu"].run("sudo systemctl stop isochrone.socket isochrone; ! pgrep -x isochrone")
 
 
 def main():
@@ -238,7 +279,11 @@ def main():
         journey.use_every_listener,
         journey.sign_in,
         journey.restart_under_load,
-        journey.break_the_node_file,
+        journey.fail_to_restart,
+        journey.hang_a_daemon,
+        journey.fill_a_disk,
+        journey.boot_a_clone,
+        journey.break_the_site,
         journey.lose_the_origin,
         journey.drain_a_region,
         journey.back_up,

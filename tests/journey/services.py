@@ -40,10 +40,12 @@ class Application(Handler):
         self.requests[self.path] += 1
         if self.path.startswith("/download/"):
             pieces = int(self.path.split("/")[2])
-            self.respond(200, {"Cache-Control": "max-age=3600"}, length=pieces * len(DOWNLOAD_PIECE))
+            self.respond(200, {"Cache-Control": self.path.split("/")[3]}, length=pieces * len(DOWNLOAD_PIECE))
             for _ in range(pieces):
                 self.wfile.write(DOWNLOAD_PIECE)
                 time.sleep(0.1)
+        elif self.path == "/broken":
+            self.respond(500, {})
         elif self.path == "/events":
             self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nCache-Control: no-store\r\n\r\n")
             while True:
