@@ -115,7 +115,7 @@ groups:
           description: Free space or enlarge the volume. A full one rejects new durable data, and shrinks the caches.
 
       - alert: IsochroneMemoryLow
-        expr: isochrone_memory_used_bytes / isochrone_memory_limit_bytes > 0.82
+        expr: isochrone_memory_used_bytes / isochrone_memory_limit_bytes > 0.78
         for: 10m
         labels: {severity: warning}
         annotations:

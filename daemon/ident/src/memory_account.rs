@@ -23,11 +23,17 @@ pub struct MemoryAccount {
     limit_bytes: AtomicU64,
     borrowed_bytes: AtomicU64,
     is_exhausted: AtomicBool,
+    is_critical: AtomicBool,
 }
 
 impl MemoryAccount {
     const fn new() -> Self {
-        Self { limit_bytes: AtomicU64::new(u64::MAX), borrowed_bytes: AtomicU64::new(0), is_exhausted: AtomicBool::new(false) }
+        Self {
+            limit_bytes: AtomicU64::new(u64::MAX),
+            borrowed_bytes: AtomicU64::new(0),
+            is_exhausted: AtomicBool::new(false),
+            is_critical: AtomicBool::new(false),
+        }
     }
 
     /// There is one, because all daemons of a process share its memory.
@@ -72,9 +78,22 @@ impl MemoryAccount {
         self.is_exhausted.load(Ordering::Relaxed)
     }
 
+    /// Sets whether the process has kept growing although it is exhausted.
+    pub fn set_critical(&self, is_critical: bool) {
+        self.is_critical.store(is_critical, Ordering::Relaxed);
+    }
+
+    /// Whether no new work that takes memory may begin.
+    pub fn is_critical(&self) -> bool {
+        self.is_critical.load(Ordering::Relaxed)
+    }
+
     /// Whether a large buffer may grow by `bytes`, for a protocol whose clients hold `held_bytes`. Each protocol can always have a quarter,
     /// so that the other cannot starve it. Near the limit only a quarter is lent at all, so that requests still make progress.
     pub fn can_lend(&self, bytes: u64, held_bytes: u64) -> bool {
+        if self.is_critical() {
+            return false;
+        }
         let bytes_max = if self.is_exhausted() { self.buffer_bytes_max() / 4 } else { self.buffer_bytes_max() };
         self.borrowed_bytes().saturating_add(bytes) <= bytes_max || held_bytes.saturating_add(bytes) <= bytes_max / 4
     }
@@ -104,5 +123,7 @@ mod tests {
         account.record(60 << 20, 10 << 20);
         account.set_exhausted(true);
         assert!(account.can_lend(6 << 20, 10 << 20) && !account.can_lend(7 << 20, 10 << 20));
+        account.set_critical(true);
+        assert!(!account.can_lend(1 << 20, 0) && account.can_lend_small(1 << 10));
     }
 }

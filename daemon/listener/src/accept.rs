@@ -22,6 +22,7 @@ use crate::thread_load::{ThreadAssignment, ThreadLoads};
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The delay for each new connection while the process is close to its memory limit.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(20);
+const CRITICAL_PAUSE: Duration = Duration::from_millis(500);
 
 /// While draining, the accept queue is considered empty after this long without a connection.
 const DRAIN_ACCEPT_TIMEOUT: Duration = Duration::from_millis(5);
@@ -246,8 +247,9 @@ impl<S: ConnectionServer> TcpAcceptor<S> {
             self.shared.descriptors_max.map_or(DescriptorsLeft::ToServe, |limit| descriptors::estimate_remaining(stream, limit))
         };
         // Each connection takes memory, so new ones wait in the kernel's queue while there is hardly any.
-        if isochrone_ident::MemoryAccount::of_process().is_exhausted() {
-            sleep(EXHAUSTED_PAUSE).await;
+        let account = isochrone_ident::MemoryAccount::of_process();
+        if account.is_exhausted() {
+            sleep(if account.is_critical() { CRITICAL_PAUSE } else { EXHAUSTED_PAUSE }).await;
         }
         match accepted {
             Ok((stream, peer)) => match self.admit(descriptors_left(&stream)) {

@@ -26,13 +26,17 @@ static PERMITS: Semaphore = Semaphore::const_new(256);
 
 /// Call it before a fetch, and keep the result until that has its response.
 pub(super) fn admit() -> Result<Option<SemaphorePermit<'static>>, UpstreamError> {
-    if !MemoryAccount::of_process().is_exhausted() {
+    let account = MemoryAccount::of_process();
+    if !account.is_exhausted() {
         return Ok(None);
     }
-    PERMITS.try_acquire().map(Some).map_err(|_| {
-        refused("memory");
-        UpstreamError::Full("the daemon is short of memory".to_owned())
-    })
+    if !account.is_critical()
+        && let Ok(permit) = PERMITS.try_acquire()
+    {
+        return Ok(Some(permit));
+    }
+    refused("memory");
+    Err(UpstreamError::Full("the daemon is short of memory".to_owned()))
 }
 
 pub(super) fn must_wait(body: &ResponseBody) -> bool {

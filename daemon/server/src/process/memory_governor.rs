@@ -20,7 +20,9 @@ use crate::sites::ProxiedSites;
 /// Cached values fill the memory up to here. The rest takes a burst until they have made way, and holds the program's code.
 const TARGET_PERCENT: u64 = 70;
 /// Above this, less is lent to buffers, and new connections wait.
-const EXHAUSTED_PERCENT: u64 = 82;
+const EXHAUSTED_PERCENT: u64 = 80;
+/// Above this, nothing large is lent, and no request goes to an origin.
+const CRITICAL_PERCENT: u64 = 85;
 /// Each cache keeps at least the limit divided by this.
 const FLOOR_SHARE: u64 = 32;
 /// The pause between measurements while the process is quiet or has memory to spare, and otherwise.
@@ -66,6 +68,7 @@ fn govern(store: &Store, sites: Option<&ProxiedSites>, stopped: &mpsc::Receiver<
         let cached = [store.value_memory_bytes(), sites.map_or(0, |sites| sites.proxy.response_memory_bytes())];
         let [for_store, for_proxy] = cache_limits(limit, used, cached);
         account.set_exhausted(used > limit / 100 * EXHAUSTED_PERCENT);
+        account.set_critical(used > limit / 100 * CRITICAL_PERCENT);
         store.limit_value_memory(for_store);
         if let Some(sites) = sites {
             sites.proxy.limit_response_memory(for_proxy);
@@ -79,6 +82,7 @@ fn govern(store: &Store, sites: Option<&ProxiedSites>, stopped: &mpsc::Receiver<
         }
     }
     account.set_exhausted(false);
+    account.set_critical(false);
 }
 
 /// The resident memory that is not backed by a file (`proc_pid_status(5)`).

@@ -1,7 +1,7 @@
 //! The daemon process: its runtimes, listeners and signal handling.
 //!
-//! A process runs one [daemon](daemon). If a new process fails halfway through taking over, that daemon has given up its store already. The
-//! process then starts another daemon with the same settings, which [takes over](replacement) in place of the failed one.
+//! A process runs one daemon. If a new process fails halfway through taking over, that daemon has given up its store already. The
+//! process then starts another daemon with the same settings, which takes over in place of the failed one.
 
 pub(crate) mod api_certificates;
 mod api_listeners;
