@@ -228,6 +228,8 @@ def stall_at_once(daemon):
         for connection in connections:
             connection.close()
         daemon.watch(2)
+    # Requests wait this long for memory, even if their clients have left.
+    daemon.watch(10)
     assert daemon.request("http", "GET", "/v1/kv/data/0") == daemon.request("proxy", "GET", "/1000000/0") == (200, LARGE)
     return "it serves afterwards"
 
