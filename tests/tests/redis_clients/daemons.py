@@ -85,7 +85,13 @@ class Daemon:
         command: list[str | Path] = [BINARY, "serve", "--config", self.directory / "node.toml", "--exit-with-stdin"]
         with running(command, self.directory / "daemon.log") as process:
             self.pid = process.child.pid
-            eventually(lambda: process.child.poll() is not None or self.is_ready(), True)
+            try:
+                eventually(lambda: process.child.poll() is not None or self.is_ready(), True)
+            except AssertionError as error:
+                error.add_note(process.log.read_text()[-4000:])
+                with contextlib.suppress(OSError):
+                    error.add_note(request("GET", f"{self.admin}/readyz").body.decode())
+                raise
             assert process.child.poll() is None, process.log.read_text()
             yield
 

@@ -22,8 +22,11 @@ use super::{QuorumEngine, QuorumWork, ReplyTo};
 use crate::options::StrongOptions;
 use crate::strong::path::StrongPath;
 
-/// How often the leader checks for moving slots and reports finished ones to the council.
+/// How often the leader checks for moving slots.
 const PAUSE: Duration = Duration::from_millis(50);
+/// How often it reports finished ones to the council while others are still moving. Each report makes every daemon rebuild its view of all
+/// slots, which costs more than moving many empty ones.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// A move that makes no progress for this long restarts. A replica of the sealed majority may have lost its disk, and the move would
 /// otherwise wait for its keys forever although another could replace it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -162,6 +165,7 @@ async fn drive_epoch(context: &StrongPath) {
     let mut done = Vec::new();
     // Whether the moves so far needed no retry. On an overloaded machine, more of them at once would only time out together.
     let mut is_prompt = None;
+    let mut reported_at = Instant::now();
     loop {
         if context.local.council.status().role != Role::Leader || context.local.view.load().placement.strong.epoch != from {
             return;
@@ -169,17 +173,20 @@ async fn drive_epoch(context: &StrongPath) {
         let configurations = context.strong.configurations.load_full();
         let waiting = configurations.joint().filter(|configuration| configuration.phase == joint && !begun.contains(&configuration.slot));
         let options = &context.local.options.strong;
+        let mut has_waiting = false;
         for configuration in waiting.cloned().collect::<Vec<_>>() {
             // An empty slot costs a few small messages, so only the send queue limits how many move at once.
             let is_replica = context.local.view.load().placement.strong.read_set(configuration.slot).any(|node| node == context.local.id());
             let is_empty = is_replica && context.strong.store.slot_totals(configuration.slot).bytes == 0;
             if running.len() >= options.move_slots.max(if is_empty && is_prompt == Some(true) { options.channel_queue / 4 } else { 0 }) {
+                has_waiting = true;
                 continue;
             }
             begun.insert(configuration.slot);
             running.push(move_one(context, configuration));
         }
         let until = Instant::now() + PAUSE;
+        let done_before = done.len();
         while let Ok(Some((slot, has_moved))) = tokio::time::timeout_at(until, running.next()).await {
             begun.remove(&slot);
             let has_timed_out = context.strong.moves.of(slot).has_timed_out.load(Ordering::Relaxed);
@@ -189,12 +196,14 @@ async fn drive_epoch(context: &StrongPath) {
                 begun.insert(slot);
             }
         }
-        if running.is_empty() && done.is_empty() {
+        if running.is_empty() && done.len() == done_before {
             tokio::time::sleep_until(until).await;
         }
         context.strong.moves.measure(&configurations);
-        if !done.is_empty() && complete(context, from, &done).await {
+        let is_due = (running.is_empty() && !has_waiting) || reported_at.elapsed() >= REPORT_INTERVAL;
+        if is_due && !done.is_empty() && complete(context, from, &done).await {
             done.clear();
+            reported_at = Instant::now();
         }
     }
 }
