@@ -260,6 +260,22 @@ fn join_needs_an_address_that_the_members_reach_and_copies_their_listeners() {
 }
 
 #[test]
+fn m15_a_join_token_outlasts_the_certificate_of_the_machine_that_created_it() {
+    let (first, token) = first_machine();
+    let mut second = Machine::new();
+    success(&second.set_up(&format!("join {token} --region eu-west")));
+    fs::copy(first.path("etc/seal.key"), second.path("etc/seal.key")).expect("copied");
+    second.start();
+    second.wait_for_log("a listener's certificate was reloaded");
+    let token = field(&second.run("join-token create -o json"), "join_token");
+    second.stop();
+    fs::remove_file(second.path("data/renewed-https.pem")).expect("it was renewed");
+    second.start();
+    second.wait_for_log("a listener's certificate was reloaded");
+    success(&Machine::new().set_up(&format!("join {token} --region ap-northeast")));
+}
+
+#[test]
 fn m15_a_machines_token_is_listed_and_stays_revoked() {
     let (first, token) = first_machine();
     let mut second = Machine::new();

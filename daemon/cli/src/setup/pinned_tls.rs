@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use isochrone_server::process::renewed_public_key;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -10,7 +11,7 @@ use sha2::{Digest, Sha256};
 
 use super::token::Pin;
 
-/// The server must present the certificate with this hash, and prove that it has the key.
+/// The server must present a certificate with this pin, and prove that it has the key.
 pub(super) fn client_config(pin: Pin) -> Result<ClientConfig, Error> {
     let provider = Arc::new(ring::default_provider());
     let verifier = Arc::new(PinVerifier { pin, algorithms: provider.signature_verification_algorithms });
@@ -18,8 +19,9 @@ pub(super) fn client_config(pin: Pin) -> Result<ClientConfig, Error> {
     Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
 }
 
+/// A certificate that the cluster renews is pinned by its key, so that the token outlasts it.
 pub(super) fn pin_of(certificate: &[u8]) -> Pin {
-    Sha256::digest(certificate).into()
+    Sha256::digest(renewed_public_key(certificate).as_deref().unwrap_or(certificate)).into()
 }
 
 #[derive(Debug)]

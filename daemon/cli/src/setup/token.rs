@@ -20,7 +20,7 @@ pub(super) type Pin = [u8; 32];
 pub(super) struct JoinToken {
     /// The hash of the CA certificates in the server's `peer.ca`.
     pub(super) ca_pin: Pin,
-    /// The hash of the server's HTTPS certificate.
+    /// The hash of the server's HTTPS certificate, or of its public key if the cluster renews it.
     pub(super) server_pin: Pin,
     pub(super) secret: String,
     /// `HOST:PORT` of the server's admin API.

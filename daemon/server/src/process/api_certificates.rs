@@ -1,17 +1,22 @@
 //! The certificates of the API and admin listeners: reloading their files, and renewing the one that `isochrone join` got (M15).
 //!
 //! The daemon cannot write to its settings, so a renewed certificate is stored in the data directory, and takes the place of the files.
+//! It keeps its key, which join tokens pin.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use isochrone_config::{NodeSettings, TlsFiles};
 use isochrone_edge::Tls;
-use isochrone_gossip::certs::{names_issued_by_cluster, new_server_key, validity, write_secret};
+use isochrone_gossip::certs::{names_issued_by_cluster, validity, write_secret};
 use isochrone_node::{Node, WallClock};
 use isochrone_tls::ClusterTls;
+use rustls::pki_types::CertificateDer;
+use rustls::server::ParsedCertificate;
 use tokio::time::sleep;
 
 /// The chain and its key.
@@ -32,9 +37,18 @@ pub(super) struct ApiCertificate {
 
 /// The names and the validity of a certificate that the cluster renews.
 fn renewable(file: &Path) -> Option<(Vec<String>, (i64, i64))> {
-    let pem = std::fs::read(file).ok()?;
-    let validity = validity(&pem).filter(|(begins, ends)| ends - begins <= RENEWED_SECONDS_MAX)?;
-    Some((names_issued_by_cluster(&pem)?, validity))
+    renewable_pem(&std::fs::read(file).ok()?)
+}
+
+fn renewable_pem(pem: &[u8]) -> Option<(Vec<String>, (i64, i64))> {
+    let validity = validity(pem).filter(|(begins, ends)| ends - begins <= RENEWED_SECONDS_MAX)?;
+    Some((names_issued_by_cluster(pem)?, validity))
+}
+
+/// Returns a certificate's public key as DER, if the cluster renews that certificate.
+pub fn renewed_public_key(certificate: &[u8]) -> Option<Vec<u8>> {
+    renewable_pem(format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", STANDARD.encode(certificate)).as_bytes())?;
+    Some(ParsedCertificate::try_from(&CertificateDer::from(certificate)).ok()?.subject_public_key_info().to_vec())
 }
 
 /// Returns the configured files, unless the data directory has a later certificate for the same names.
@@ -71,10 +85,13 @@ impl ApiCertificate {
         if now_seconds < begins + (ends - begins) / 4 {
             return Ok(());
         }
-        let (key, public_key) = new_server_key()?;
+        let read = |path: &Path| std::fs::read(path).with_context(|| format!("cannot read {}", path.display()));
+        let key = read(&self.configured.key)?;
+        let configured = isochrone_pem::certificates(&read(&self.configured.cert)?)?;
+        let public_key = renewed_public_key(&configured[0]).context("the certificate has been replaced")?;
         let chain = node.renew_https(&names, &public_key).await?;
         let file = self.data_dir.join(RENEWED_FILE);
-        write_secret(&file, &[&chain, key.as_bytes()].concat()).with_context(|| format!("cannot write {}", file.display()))?;
+        write_secret(&file, &[&chain[..], &key].concat()).with_context(|| format!("cannot write {}", file.display()))?;
         tracing::info!(?names, "the HTTPS certificate was renewed");
         Ok(())
     }

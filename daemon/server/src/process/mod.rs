@@ -43,6 +43,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use self::api_certificates::CERTIFICATE_EXPIRY;
+pub use self::api_certificates::renewed_public_key;
 use self::daemon::StartKind;
 pub use self::handover::with_short_path;
 pub use self::node_start::{check_peer_files, interface_address};
