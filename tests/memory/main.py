@@ -3,8 +3,11 @@
 import contextlib
 import http.client
 import itertools
+import json
 import os
 import random
+import re
+import signal
 import socket
 import subprocess
 import sys
@@ -55,6 +58,14 @@ class ControlGroup:
         stats = dict(line.split() for line in (self.path / "memory.stat").read_text().splitlines())
         self.peak = max(self.peak, int(stats.get("anon") or stats["total_rss"]))
 
+    def signal(self, number):
+        """Returns whether the group has a process."""
+        pids = (self.path / "cgroup.procs").read_text().split()
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(int(pid), number)
+        return bool(pids)
+
     def kills(self):
         return int(dict(line.split() for line in self.events.read_text().splitlines())["oom_kill"])
 
@@ -65,24 +76,30 @@ def free_port():
 
 
 class Daemon:
-    def __init__(self, directory, group, origin):
+    """It joins the cluster of `seed`, or bootstraps one. Without a group its memory is not limited."""
+
+    def __init__(self, directory, group, more_settings, region="us-east", seed=None):
+        directory.mkdir(exist_ok=True)
         self.directory = directory
         self.group = group
         self.ports = {name: free_port() for name in ("http", "admin", "redis", "peer", "proxy")}
-        self.run("certs", "ca", "--dir", "ca")
-        self.run("certs", "node", "--ca-dir", "ca", "--region", "us-east", "--dir", ".")
+        if not seed:
+            self.run("certs", "ca", "--dir", "ca")
+        self.run("certs", "node", "--ca-dir", (seed or self).directory / "ca", "--region", region, "--dir", ".")
         settings = {f"{name}.listen": f"127.0.0.1:{port}" for name, port in self.ports.items()}
-        settings |= {"node.region": "us-east", "node.data_dir": "data", "proxy.to": f"http://127.0.0.1:{origin}"}
-        settings |= {"peer.ca": "ca.crt", "peer.cert": "node.crt", "peer.key": "node.key"}
-        (directory / "node.toml").write_text("".join(f'{name} = "{value}"\n' for name, value in settings.items()))
-        (directory / "cluster.toml").write_text(DATABASES)
-        serve = f"echo $$ > {group.path}/cgroup.procs; exec {BINARY} serve --supervise --found --config node.toml 2>log"
+        settings |= {"node.region": region, "node.data_dir": "data", "peer.join": [f"127.0.0.1:{seed.ports['peer']}"] if seed else []}
+        settings |= {"peer.ca": "ca.crt", "peer.cert": "node.crt", "peer.key": "node.key"} | more_settings
+        (directory / "node.toml").write_text("".join(f"{name} = {json.dumps(value)}\n" for name, value in settings.items()))
+        enter_group = f"echo $$ > {group.path}/cgroup.procs;" if group else ""
+        serve = f"{enter_group} exec {BINARY} serve --supervise {'' if seed else '--found'} --config node.toml 2>log"
         self.process = subprocess.Popen(["sh", "-c", serve], cwd=directory, stdout=subprocess.DEVNULL)
         deadline = time.monotonic() + 60
         while not (directory / "data/supervisor.sock").exists() or ": ready" not in (directory / "log").read_text():
             assert time.monotonic() < deadline and self.process.poll() is None, (directory / "log").read_text()
             time.sleep(0.1)
-        self.run("apply", "cluster.toml", "--admin-url", f"http://127.0.0.1:{self.ports['admin']}")
+        if not seed:
+            (directory / "cluster.toml").write_text(DATABASES)
+            self.run("apply", "cluster.toml", "--admin-url", f"http://127.0.0.1:{self.ports['admin']}")
 
     def run(self, *words):
         subprocess.run([BINARY, *words], cwd=self.directory, check=True, stdout=subprocess.DEVNULL)
@@ -172,8 +189,8 @@ def loads(daemon):
     }
 
 
-def survive(daemon, prefix):
-    """Clients may be refused, or wait. Two restarts happen meanwhile."""
+def survive(daemon, prefix, entry=None, before_restart=lambda: None):
+    """Clients may be refused, or wait. Two restarts happen meanwhile. The clients use `entry`, if there is one."""
     served = Counter()
     is_over = threading.Event()
 
@@ -186,14 +203,16 @@ def survive(daemon, prefix):
             served[name] += is_served
             time.sleep(0 if is_served else 0.2)
 
-    chosen = {name: load for name, load in loads(daemon).items() if name.startswith(prefix)}
+    chosen = {name: load for name, load in loads(entry or daemon).items() if name.startswith(prefix)}
     clients = [(name, request) for name, (count, request) in chosen.items() for _ in range(count)]
     threads = [threading.Thread(target=repeat, args=client, daemon=True) for client in clients]
     try:
         for thread in threads:
             thread.start()
         for _ in range(2):
-            daemon.watch(LOAD_SECONDS / 3)
+            daemon.watch(LOAD_SECONDS / 6)
+            before_restart()
+            daemon.watch(LOAD_SECONDS / 6)
             daemon.restart()
         daemon.watch(LOAD_SECONDS / 3)
     finally:
@@ -247,7 +266,41 @@ def hold_a_million_keys(daemon):
     return "all are kept"
 
 
+def replicate(daemon):
+    """Larger daemons write, and this one falls behind twice. There are more regions than replicas, and its own has two daemons."""
+
+    def pause():
+        daemon.group.signal(signal.SIGSTOP)
+        time.sleep(5)
+        daemon.group.signal(signal.SIGCONT)
+
+    others = []
+    try:
+        for number, region in enumerate(["us-east", "eu-west", "ap-northeast", "sa-east"]):
+            others.append(Daemon(daemon.directory / str(number), None, {}, region, daemon))
+        return [survive(daemon, ("redis durable", "redis cache", "http strong"), entry, pause) for entry in others[:2]]
+    finally:
+        for other in others:
+            other.process.kill()
+
+
+def multiplex(daemon):
+    """10,000 streams of HTTP/2 over TLS each request another large response, through small windows."""
+    urls = daemon.directory / "urls"
+    urls.write_text("".join(f"https://127.0.0.1:{daemon.ports['proxy']}/{MB}/{number}\n" for number in range(10_000)))
+    command = ["h2load", "--duration=30", "--clients=100", "--max-concurrent-streams=100", "-w14", "-W16", f"--input-file={urls}"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as load:
+        daemon.watch(15)
+        daemon.restart()
+        daemon.watch(17)
+        served = int(re.search(r"status codes: (\d+) 2xx", load.communicate()[0])[1])
+    assert served
+    return f"{served} were served"
+
+
 CASES = {
+    "replica-256": (256, replicate),
+    "http2-256": (256, multiplex),
     "keys-256": (256, hold_a_million_keys),
     "stalled-256": (256, stall_at_once),
     **{
@@ -256,6 +309,12 @@ CASES = {
         for kind in ("", "redis", "http", "proxy")
     },
 }
+
+
+def certify(directory):
+    request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -subj /CN=site -keyout site.key -out site.crt"
+    subprocess.run([*request.split(), "-addext", "subjectAltName=IP:127.0.0.1"], cwd=directory, check=True, stderr=subprocess.DEVNULL)
+    return {"proxy.tls.cert": "site.crt", "proxy.tls.key": "site.key"}
 
 
 def main():
@@ -269,14 +328,15 @@ def main():
         # Files on a tmpfs would count as memory.
         with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
             try:
-                result = case(Daemon(Path(directory), group, origin.server_port))
+                settings = {"proxy.to": f"http://127.0.0.1:{origin.server_port}"} | (certify(directory) if case is multiplex else {})
+                result = case(Daemon(Path(directory), group, settings))
                 print(f"ok {name}: anonymous memory reached {group.peak // MB} MB; {result}")
             except BaseException:
                 print(f"failed {name} at {group.peak // MB} MB:", Path(directory, "log").read_text()[-4000:])
                 raise
             finally:
-                while pids := (group.path / "cgroup.procs").read_text().split():
-                    subprocess.run(["sh", "-c", f"kill -KILL {' '.join(pids)} 2>/dev/null; sleep 0.2"], check=False)
+                while group.signal(signal.SIGKILL):
+                    time.sleep(0.2)
                 group.path.rmdir()
 
 

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::attempt::{Attempt, AttemptError, try_once};
-use super::backpressure::{admit, must_wait, wait_for_memory};
+use super::backpressure::{MemoryPressure, admit, must_wait, wait_for_memory};
 use super::balance::{UpstreamCandidate, by_key, least};
 use super::detour::Detour;
 use super::error::ExchangeError;
@@ -101,7 +101,7 @@ impl Pool {
 
     /// Sends a request to this pool's own upstreams.
     pub(super) async fn fetch_direct(&self, outgoing: &OutgoingRequest<'_>) -> Result<Fetched, FetchFailure> {
-        let _permit = admit().map_err(|error| FetchFailure { error, tries: Vec::new() })?;
+        let _permit = admit(MemoryPressure::of_process()).map_err(|error| FetchFailure { error, tries: Vec::new() })?;
         self.budget.earn();
         let mut progress = FetchProgress { tries: Vec::with_capacity(1), renewals: 0, again: None };
         let mut error = None;
@@ -115,8 +115,8 @@ impl Pool {
             let tried = try_once(&self.members[index].server, &self.transfer, outgoing, opened_after).await;
             match self.decide(tried, index, outgoing, &mut progress) {
                 RetryVerdict::Respond(response) => {
-                    if must_wait(response.body())
-                        && let Err(error) = Box::pin(wait_for_memory()).await
+                    if must_wait(MemoryPressure::of_process(), response.body())
+                        && let Err(error) = Box::pin(wait_for_memory(MemoryPressure::of_process)).await
                     {
                         return Err(FetchFailure { error, tries: progress.tries });
                     }

@@ -275,10 +275,14 @@ fn apis(
     spans: Option<Arc<RequestSpans>>,
 ) -> (Api, Admin, Arc<DaemonSurvey>) {
     let settings = lock(&live.loaded).settings.clone();
-    let (limits, auth, wall) = (settings::edge_limits(&settings), Arc::clone(&live.tokens.auth), live.clock.wall());
-    let (backend, tracer) = (Arc::new(node.clone()) as Arc<dyn Backend>, spans.map(|spans| spans as _));
-    let api = Api::traced(backend, Arc::clone(&auth), limits.clone(), Arc::clone(&wall), tracer);
-    let (rendered, sites, certificates) = (metrics.clone(), live.sites.clone(), services.certificates.clone());
+    let limits = settings::edge_limits(&settings);
+    let auth = Arc::clone(&live.tokens.auth);
+    let wall = live.clock.wall();
+    let backend = Arc::new(node.clone()) as Arc<dyn Backend>;
+    let api = Api::traced(backend, Arc::clone(&auth), limits.clone(), Arc::clone(&wall), spans.map(|spans| spans as _));
+    let rendered = metrics.clone();
+    let sites = live.sites.clone();
+    let certificates = services.certificates.clone();
     let at_start = settings.clone();
     let render = Arc::new(move || {
         super::scrape::update_volumes(&at_start);
@@ -289,13 +293,12 @@ fn apis(
     });
     let for_sites = live.sites.clone().map(|sites| sites as Arc<dyn SiteOperator>);
     let admin_limits = EdgeLimits { hosts: settings::known_hosts(&settings, settings.admin.listen), ..limits };
-    let (figures, origins) = (render.clone(), live.sites.clone());
     let sources = SurveySources {
         node: node.clone(),
         settings,
-        metrics: figures,
+        metrics: render.clone(),
         tokens: Arc::clone(&live.tokens),
-        sites: origins,
+        sites: live.sites.clone(),
         certificates: services.certificates.clone(),
         wall: wall.clone(),
     };

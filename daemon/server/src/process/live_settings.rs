@@ -67,7 +67,9 @@ impl LiveSettings {
         let diff = isochrone_config::reload_diff(&lock(&self.loaded), &new);
         let filter = EnvFilter::try_new(&new.settings.log.filter).map_err(|e| format!("log.filter: {e}"))?;
         self.process.filter.reload(filter).map_err(|e| e.to_string())?;
-        if let Some(network) = self.emulation.as_ref().filter(|_| diff.live.iter().any(|change| change.key == "emulation.links")) {
+        if let Some(network) = &self.emulation
+            && diff.live.iter().any(|change| change.key == "emulation.links")
+        {
             network.lay(settings::links(&new.settings));
         }
         self.tokens.set_of_machine(&new.settings.auth.token);

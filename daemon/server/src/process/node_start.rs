@@ -111,7 +111,8 @@ fn settings_for_start_over(settings: &NodeSettings, node: NodeId, marker: Option
 type MakeMesh = Box<dyn FnOnce(isochrone_ident::StoreId, isochrone_ident::Incarnation) -> MeshOptions + Send>;
 
 fn mesh_options(settings: &NodeSettings, identity: PeerIdentity, credentials: Credentials, environment: &Environment) -> MakeMesh {
-    let (settings, environment) = (settings.clone(), environment.clone());
+    let settings = settings.clone();
+    let seed = environment.seed;
     Box::new(move |store, incarnation| MeshOptions {
         listen: settings.peer.listen,
         advertise: settings.peer.advertise.clone().or_else(|| interface_address(settings.peer.listen, &settings.peer.join)),
@@ -121,13 +122,16 @@ fn mesh_options(settings: &NodeSettings, identity: PeerIdentity, credentials: Cr
         seeds: settings.peer.join.clone(),
         bounds: settings::mesh_bounds(&settings),
         // Use the raw system clock, because members compare their machines' clocks.
-        ..MeshOptions::new(identity, credentials, store, incarnation, wall_clock(), environment.seed)
+        ..MeshOptions::new(identity, credentials, store, incarnation, wall_clock(), seed)
     })
 }
 
 fn hooks(live: &Arc<LiveSettings>, end: &ShutdownSender) -> Hooks {
-    let (for_config, for_reload, for_tokens) = (Arc::clone(live), Arc::clone(live), Arc::clone(live));
-    let (for_leave, for_start_over) = (end.clone(), end.clone());
+    let for_config = Arc::clone(live);
+    let for_reload = Arc::clone(live);
+    let for_tokens = Arc::clone(live);
+    let for_leave = end.clone();
+    let for_start_over = end.clone();
     let settings = lock(&live.loaded).settings.clone();
     Hooks {
         config: Box::new(move || lock(&for_config.loaded).effective().to_json()),
@@ -199,7 +203,8 @@ fn check_identity(settings: &NodeSettings, identity: &PeerIdentity) -> anyhow::R
 }
 
 async fn open_store(settings: &NodeSettings, environment: &Environment) -> anyhow::Result<Store> {
-    let (path, options) = (settings.node.data_dir.join("data.redb"), settings::store_options(settings, environment));
+    let path = settings.node.data_dir.join("data.redb");
+    let options = settings::store_options(settings, environment);
     let open = move || Store::open(Medium::File(path), options).context("opening the store");
     let runtime = tokio::runtime::Handle::current();
     let opened = tokio::task::spawn_blocking(move || {
@@ -210,7 +215,8 @@ async fn open_store(settings: &NodeSettings, environment: &Environment) -> anyho
 }
 
 fn strong_store(settings: &NodeSettings, environment: &Environment) -> MakeStrong {
-    let (path, options) = (settings.node.data_dir.join("strong.redb"), settings::strong_store_options(settings, environment));
+    let path = settings.node.data_dir.join("strong.redb");
+    let options = settings::strong_store_options(settings, environment);
     Box::new(move |member| StrongStore::open(Medium::File(path), member, options))
 }
 
