@@ -426,6 +426,27 @@ fn on_a_full_disk_a_write_is_acknowledged_before_its_sync_only_if_it_has_space()
 }
 
 #[test]
+fn unsynced_writes_are_not_retried_in_a_busy_loop_once_the_reserve_is_used_up() {
+    run(async {
+        tokio::time::pause();
+        let world = World::default();
+        let options = StoreOptions { full_retry: Duration::from_millis(100), sync_interval: Duration::from_millis(1), ..world.options() };
+        let store = world.open_with(options);
+        store.commit(put("k", 1, "v")).await.expect("commits");
+        world.disk.set_capacity(Some(0));
+        store.commit(WriteSet { durability: Durability::Relaxed, ..put("l", 1, "v") }).await.expect("no client waits for its sync");
+        let syncs = world.disk.syncs();
+        // Paused time advances only while every task waits, so a busy loop would never let this return.
+        tokio::time::sleep(Duration::from_millis(450)).await;
+        assert_eq!(world.disk.syncs(), syncs, "the disk has no space for it");
+        world.disk.set_capacity(None);
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        world.disk.crash(1);
+        assert!(read(&world.open(), "data", "l").is_some(), "it is synced once there is space");
+    });
+}
+
+#[test]
 fn a_disk_that_fails_after_it_was_full_is_fatal() {
     run(async {
         for operations in 0..40 {
