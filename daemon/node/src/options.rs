@@ -349,6 +349,8 @@ pub enum Mutation {
     AwaitPresent,
     /// C8: a region that is known to hold a key gets only a stub too.
     AnnounceToHolders,
+    /// E5: a quorum read leaves out a write that this daemon has accepted and not delivered.
+    QuorumIgnoresOwnWrite,
 }
 
 impl Mutation {

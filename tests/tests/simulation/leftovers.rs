@@ -1,4 +1,4 @@
-//! E7 with more daemons than replicas: a record that waits for the sweep at a non-replica is never served.
+//! More daemons than replicas: a non-replica serves a write that it has accepted until that is delivered (E5), and never afterwards (E7).
 
 use std::time::Duration;
 
@@ -60,4 +60,28 @@ fn e7_deleted_and_expired_keys_stay_gone_at_a_daemon_that_accepted_them_and_is_n
     };
     assert_eq!(seen(None), 0);
     assert!(seen(Some(Mutation::ServeLeftovers)) > 0);
+}
+
+#[test]
+fn e5_a_quorum_read_does_not_miss_a_write_that_its_daemon_has_yet_to_deliver() {
+    let misses = |mutation| {
+        // One write is delivered per round trip, so the reads overtake them.
+        let tune: fn(&mut NodeOptions) = |options| {
+            options.window = 1;
+            options.batch_bytes = 1_000;
+        };
+        play(&Plan { tune: Some(tune), ..plan(mutation) }, async |s| {
+            s.settle(4).await;
+            s.settle_with_slots().await;
+            let value = "x".repeat(1_000);
+            let write_and_read = async |key: usize| {
+                assert_eq!(s.put(key % 4, &format!("data/{key}"), &value).await, 204);
+                s.value(key % 4, &format!("data/{key}?consistency=quorum")).await
+            };
+            let reads = futures_util::future::join_all((0..KEYS).map(write_and_read)).await;
+            reads.iter().filter(|read| *read == "404").count()
+        })
+    };
+    assert_eq!(misses(None), 0);
+    assert!(misses(Some(Mutation::QuorumIgnoresOwnWrite)) > 0);
 }

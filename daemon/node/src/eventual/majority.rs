@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use isochrone_command::{Level, Refusal, Source};
+use isochrone_config::Retention;
 use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Namespace, NodeId, Slot, lock};
 use isochrone_replica::{Entry, Record, Sequence};
@@ -66,12 +67,19 @@ impl ReadPath {
         lock(&self.operations.delivery).has(peer, through)
     }
 
-    /// Finds a key's state at level `quorum`.
+    /// Finds a key's state at level `quorum`. It includes the writes that this daemon has accepted, even if it is no replica (E5).
     pub(crate) async fn find_at_majority(&self, view: &ClusterView, wanted: &KeyLookup<'_>) -> Result<FoundState, Refusal> {
         let replicas = view.replicas(wanted.ns, wanted.slot).read;
         let deadline = wanted.deadline.min(Instant::now() + self.local.options.read_deadline);
-        let answers = self.query_majority(&replicas, wanted, deadline).await?;
-        let newest = answers.iter().fold(None, |newest, (_, response)| join(newest, response.record.clone()));
+        let (answers, newest) = loop {
+            let own = self.record_in_transit(wanted)?;
+            let answers = self.query_majority(&replicas, wanted, deadline).await?;
+            let theirs = answers.iter().fold(None, |newest, (_, response)| join(newest, response.record.clone()));
+            // If it was delivered meanwhile, the replicas may have either not received it yet or already dropped its tombstone (E7).
+            if theirs.is_some() || own.as_ref().is_none_or(|own| self.is_in_transit(own)) {
+                break (answers, join(own, theirs));
+            }
+        };
         if let Some(newest) = &newest {
             self.read_repair(&replicas, wanted, &answers, newest, deadline).await?;
         }
@@ -83,6 +91,18 @@ impl ReadPath {
             source: Source::ForwardedRequest,
             level: Level::Quorum,
         })
+    }
+
+    /// This daemon's record, if the replicas may not have it yet. In a cache they may have evicted a later write instead (C1).
+    fn record_in_transit(&self, wanted: &KeyLookup<'_>) -> Result<Option<Record>, Refusal> {
+        if wanted.spec.keeping == Retention::Evictable || self.local.options.has_planted_bug(Mutation::QuorumIgnoresOwnWrite) {
+            return Ok(None);
+        }
+        Ok(self.own_record(wanted)?.filter(|record| self.is_in_transit(record)))
+    }
+
+    fn is_in_transit(&self, record: &Record) -> bool {
+        record.version.hlc > self.watermarks.delivered_through()
     }
 
     /// Collects responses from a majority of the replicas.
