@@ -1,6 +1,7 @@
 //! The listening port.
 
 use std::net::SocketAddr;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -28,7 +29,8 @@ const LAST_COMMAND_WAIT: Duration = Duration::from_secs(2);
 /// Accepts Redis clients. Dropping it closes all connections.
 pub struct RedisListener {
     listener: Listener,
-    service: Arc<RedisService>,
+    /// Wrapped because this type's auto traits are part of the released API.
+    service: AssertUnwindSafe<Arc<RedisService>>,
 }
 
 impl RedisListener {
@@ -46,7 +48,7 @@ impl RedisListener {
     /// [`ListenError`]. Nothing is left open.
     pub fn start_on(sockets: Sockets, tls: Option<Arc<Tls>>, service: Arc<RedisService>) -> Result<Self, ListenError> {
         let server = RespServer { service: Arc::clone(&service), tls, meter: ConnectionMeter::of("redis") };
-        Ok(Self { listener: Listener::start("redis", sockets, server)?, service })
+        Ok(Self { listener: Listener::start("redis", sockets, server)?, service: AssertUnwindSafe(service) })
     }
 
     /// The address, with the port that was chosen.
