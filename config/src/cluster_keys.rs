@@ -93,7 +93,7 @@ declare_settings! {
             level: 5,
         },
         "origin" {
-            doc: "Sites behind the caching proxy, served by every daemon that has proxy.listen. Only hosts and upstreams are required. A \
+            doc: "Sites behind the caching proxy, served by every daemon that has proxy.listen. Only hosts is required. A \
                   change is active everywhere once `isochrone apply` returns, and closes no connections.",
             kind: Kind::Tables(ORIGIN),
             with: default(""),

@@ -20,6 +20,7 @@ pub(crate) fn origin_problems(file: &Path, rows: &[Row]) -> Vec<Problem> {
         let mut check = |place: Option<TablePath<'_>>, rules: fn(&Row) -> Vec<BrokenRule>| {
             problems.extend(place.iter().flat_map(|place| place.check(file, rules)));
         };
+        check(Some(origin.clone()), destination_rules);
         check(origin.below("tls"), tls_rules);
         check(Some(origin.clone()), site_acme_rules);
         check(origin.below("acme"), on_demand_rules);
@@ -71,6 +72,17 @@ fn duplicate_names(file: &Path, rows: &[Row]) -> Vec<Problem> {
         problem(file, &TablePath { path: format!("origin[{i}]"), row }, ("name", rule))
     };
     rows.iter().enumerate().filter(|(_, row)| is_taken(row)).map(blame).collect()
+}
+
+fn destination_rules(origin: &Row) -> Vec<BrokenRule> {
+    let has_destination =
+        |route: &Row| ["upstreams", "redirect", "respond", "respond_body"].iter().any(|key| route.fields.contains_key(*key));
+    // A preset is for an application, whatever its own rules respond to.
+    let has_any = origin.text("preset").is_none() && (has_destination(origin) || origin.tables("rule").any(has_destination));
+    if has_any || origin.fields.contains_key("upstreams") {
+        return Vec::new();
+    }
+    vec![("upstreams", "is missing: name the site's server, such as \"http://127.0.0.1:3000\", or set redirect or respond".to_owned())]
 }
 
 fn upstream_rules(route: &Row) -> Vec<BrokenRule> {

@@ -47,9 +47,10 @@ declare_settings! {
         /// The defaults for what is cached.
         field profile: CacheProfile = |row| if row.text("profile") == Some("rfc9111") { CacheProfile::Rfc9111 } else { CacheProfile::Safe },
         "upstreams" {
-            doc: "The servers that requests are forwarded to. Their names are resolved again when the DNS TTL expires.",
+            doc: "The servers that requests are forwarded to. Their names are resolved again when the DNS TTL expires. A site \
+                  with redirect, respond or upstreams in its rules needs none, and then responds to other requests with 404.",
             kind: Kind::OneOrMore { item: &UPSTREAM, max: 256 },
-            with: required().example("[\"https://app-1.internal:8443\", { url = \"https://spare.internal:8443\", backup = true }]"),
+            with: example("[\"https://app-1.internal:8443\", { url = \"https://spare.internal:8443\", backup = true }]"),
             level: 0,
             field upstreams: Vec<UpstreamSpec> = nested_list,
         },

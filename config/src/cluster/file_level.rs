@@ -126,6 +126,7 @@ fn value_requirement(origin: &Row) -> Option<FileRequirement> {
     let preset = PRESETS.iter().find(|preset| origin.text("preset") == Some(preset.name));
     let in_rule = BACKEND.iter().find(|key| origin.tables("rule").any(|rule| rule.fields.contains_key(key.path)));
     highest([
+        needs(if urls().next().is_none() { 10 } else { 0 }, || "an origin without upstreams".to_owned()),
         in_rule.and_then(|key| needs(7, || format!("`{}` in a rule", key.path))),
         highest(std::iter::once(origin).chain(origin.tables("rule")).map(placeholder_requirement)),
         preset.and_then(|preset| needs(preset.level, || format!("the preset `{}`", preset.name))),

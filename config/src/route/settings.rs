@@ -626,6 +626,14 @@ declare_settings! {
             with: default(""),
             level: 0,
         },
+        "map_urls" {
+            doc: "Whether the origin's own addresses and paths in Location, Content-Location and cookies are changed to the public ones. \
+                  Turn it off for an origin behind strip_prefix or rewrite that already sends public paths. Defaults to true.",
+            kind: Kind::Bool,
+            with: example("false"),
+            level: 10,
+            field map_urls: Option<bool> = Row::boolean,
+        },
 
         /// Where a rule's requests go. An origin has these settings in [`crate::Site`] instead.
         field backend: BackendSettings = |_| BackendSettings::default(),

@@ -147,7 +147,11 @@ fn in_kind(kind: &Kind, fields: &str) -> String {
 
 #[test]
 fn every_key_of_an_origin_has_an_effect() {
-    let file = |fields: &str| ClusterSpec::parse(&format!("origin = [{{ {fields} }}]\n"), "cluster.toml");
+    let file = |fields: &str| {
+        let has_upstreams = fields.split('{').next().unwrap().contains("upstreams");
+        let upstreams = if has_upstreams { "" } else { ", upstreams = 'http://app'" };
+        ClusterSpec::parse(&format!("origin = [{{ {fields}{upstreams} }}]\n"), "cluster.toml")
+    };
     let all = variants(CLUSTER.key("origin").unwrap().kind.fields());
     let mut seen: Vec<ClusterSpec> = Vec::new();
     for Variant { name, with, without } in &all {

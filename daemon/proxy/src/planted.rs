@@ -65,6 +65,14 @@ pub enum PlantedBug {
     FillNotCompressed,
     /// I3: the response for a large file is dropped after its first slice.
     ResponseDroppedAfterSlice,
+    /// I3: a template drops a final `?` or `&` of the request's target.
+    TemplateTrimsTarget,
+    /// I3: `strip_prefix` changes the path of a `__Host-` cookie.
+    HostCookieMapped,
+    /// I3: an encoded slash is refused although no protection depends on it.
+    EncodedSlashRefused,
+    /// I3: a rule that closes all folders also closes the files beside them.
+    AnyFileTakenForFolder,
 }
 
 #[cfg(any(test, feature = "planted-bugs"))]

@@ -109,6 +109,10 @@ impl Pipeline {
         if let Err(denial) = self.access.enforce(decision, &mut request, sent.as_deref(), requester, self.storage.now()).await {
             return Unassembled::Response(denial.respond(&request, log));
         }
+        if request.lacks_upstream() {
+            let (response, status) = refusal(&request, StatusCode::NOT_FOUND, "no-upstream", "This site has no such path.");
+            return Unassembled::Response(log.finish(response, status));
+        }
         if sent.is_some() {
             // The key may have gained an identity.
             log.routed(&request);

@@ -72,6 +72,7 @@ pub(super) fn explain_detail(detail: &str) -> &str {
         "maintenance" => "the site is in maintenance mode",
         "max-forwards" => "the request reached its `Max-Forwards` limit",
         "method" => "the method is not allowed",
+        "no-upstream" => "the site has no `upstreams`, and neither redirects this request nor responds to it",
         "only-if-cached" => "the client accepts only a cached response, and there is none",
         "origin-broke-off" => "the origin closed the connection before it responded",
         "origin-error" => "the origin responded with an error",

@@ -9,6 +9,7 @@ use http::HeaderName;
 use super::compiled::{CompiledRoute, OwnUrl};
 use super::headers::{HeaderKind, OverrideAction};
 use super::key::{KeyParts, RULE_PART, SCHEME_PART, TARGET_PART};
+use super::template::TemplateValues;
 use super::visible_headers::VisibleHeaders;
 use crate::planted::PlantedBug;
 
@@ -60,11 +61,13 @@ impl KeyInput<'_> {
         let sent_query = if is_reduced { &chosen.sent } else { query };
         let sent_path = head.path_and_query().0;
         let mut rewritten = None;
-        if settings.paths.is_set() {
-            rewritten = settings.paths.to_upstream(OwnUrl { query: sent_query, ..self.url }.values(&settings.groups.capture(path)));
-        }
         let spelled = match () {
-            () if rewritten.is_some() || self.needs_normal_form || sent_path.is_empty() => Some(with_query(path, sent_query)),
+            () if settings.paths.is_set() && path != "*" => {
+                let (public, upstream) = self.rewrite(settings, sent_query);
+                rewritten = upstream;
+                Some(Cow::Owned(public))
+            }
+            () if self.needs_normal_form || sent_path.is_empty() => Some(with_query(path, sent_query)),
             () if sent_query != query => Some(with_query(sent_path, sent_query)),
             () => None,
         };
@@ -78,6 +81,14 @@ impl KeyInput<'_> {
             normalised: (sent_path != path).then(|| with_query(path, query).into_owned()),
         };
         (key_path.into(), parts.finish(), target)
+    }
+
+    /// The target that `strip_prefix` and `rewrite` are applied to, and their result.
+    fn rewrite(&self, settings: &CompiledRoute, query: &str) -> (String, Option<String>) {
+        let path = if self.needs_normal_form { self.url.path } else { self.url.spelled_path() };
+        let captures = settings.groups.capture(self.url.path, path);
+        let values = TemplateValues { path, ..OwnUrl { query, ..self.url }.values(&captures) };
+        (values.target(), settings.paths.to_upstream(self.url.path, values))
     }
 
     /// Adds the headers by which a trusted proxy gives the origin another host, prefix or scheme.

@@ -29,27 +29,30 @@ impl PathGroups {
         self.0.iter().map(|regex| regex.as_str())
     }
 
-    /// The groups of the first expression that matches a path in normal form. They keep their percent-escapes, so an encoded `?` or line
-    /// break stays harmless.
-    pub(super) fn capture(&self, path: &str) -> Vec<String> {
+    /// The groups of the first expression that matches `path`, which is in normal form. They are cut from `spelled`, the same path with
+    /// other percent-escapes. Those are kept, so an encoded `?` or line break stays harmless.
+    pub(super) fn capture(&self, path: &str, spelled: &str) -> Vec<String> {
         if self.0.is_empty() {
             return Vec::new();
         }
-        // The rule may have been chosen for the path without its doubled slashes.
-        let lenient = || self.first_match(&TargetPath::parse(path).ok()?.lenient?.path);
-        self.first_match(path).or_else(lenient).unwrap_or_default()
+        // The rule may have been chosen for the path without its doubled or encoded slashes.
+        let lenient = || {
+            let path = TargetPath::parse(path).ok()?.lenient?.path;
+            self.first_match(&path, &path)
+        };
+        self.first_match(path, spelled).or_else(lenient).unwrap_or_default()
     }
 
-    fn first_match(&self, path: &str) -> Option<Vec<String>> {
+    fn first_match(&self, path: &str, spelled: &str) -> Option<Vec<String>> {
         let decoded = decode_path(path);
-        let groups = |regex: &Regex, text: &[u8], offset: &dyn Fn(usize) -> usize| {
+        let groups = |regex: &Regex, text: &[u8], source: &str, offset: &dyn Fn(usize) -> usize| {
             let found = regex.captures(text)?;
             let spans = found.iter().skip(1).map(|group| group.map_or(0..0, |group| offset(group.start())..offset(group.end())));
-            Some(spans.map(|span| path.get(span).unwrap_or_default().to_owned()).collect())
+            Some(spans.map(|span| source.get(span).unwrap_or_default().to_owned()).collect())
         };
-        self.0
-            .iter()
-            .find_map(|regex| groups(regex, &decoded, &|at| encoded_offset(path, at)).or_else(|| groups(regex, path.as_bytes(), &|at| at)))
+        self.0.iter().find_map(|regex| {
+            groups(regex, &decoded, spelled, &|at| encoded_offset(spelled, at)).or_else(|| groups(regex, path.as_bytes(), path, &|at| at))
+        })
     }
 }
 

@@ -24,8 +24,10 @@ use super::public_path::PathChange;
 use super::recipe::KeyRecipe;
 use super::request_id::RequestId;
 use super::store_guards::StoreGuards;
-use super::target::normalise_query;
-use super::template::{TemplateSetting, TemplateValues, UrlTemplate};
+use super::target::{TargetPath, normalise_query};
+use super::template::{TemplateSetting, TemplateValues};
+use super::url_parts::{UrlParts, split_at_first};
+use super::url_template::UrlTemplate;
 use super::visible_headers::{VisibleHeaders, cookie_name};
 use crate::cache::{AcceptedEncodings, Encoding};
 
@@ -90,6 +92,8 @@ pub(super) struct CompiledRoute {
     /// A hash of the settings that change the upstream request, or widen what is shared.
     pub(super) fingerprint: u64,
     pub(super) paths: PathChange,
+    /// Whether `Location` and cookies are changed to the public host and path.
+    pub(super) maps_urls: bool,
     redirect: Option<RedirectTarget>,
     /// A fixed status to respond with, without contacting the origin.
     pub(super) respond: Option<StatusCode>,
@@ -117,18 +121,33 @@ pub(super) struct CompiledRoute {
 pub(super) struct OwnUrl<'a> {
     pub(super) client: &'a ClientPath,
     pub(super) host: &'a RequestHost,
+    /// In normal form.
     pub(super) path: &'a str,
     pub(super) query: &'a str,
+    /// The path and query as the client sent them.
+    pub(super) target: &'a str,
     pub(super) request_id: Option<&'a RequestId>,
 }
 
 impl<'a> OwnUrl<'a> {
+    /// The path in the client's spelling (I3). Dot segments are resolved, because they could lead out of a template's prefix.
+    pub(super) fn spelled_path(&self) -> &'a str {
+        let (sent, _) = split_at_first(self.target, '?');
+        let has_dots = || TargetPath::parse(sent).is_ok_and(|path| path.with_dots.is_some());
+        if sent == self.path || sent.is_empty() || has_dots() { self.path } else { sent }
+    }
+
+    /// The query for a template. It is empty only if the client's is, and not if all parameters were dropped.
+    fn template_query(&self) -> Option<&'a str> {
+        if self.query.is_empty() { split_at_first(self.target, '?').1.filter(|sent| sent.is_empty()) } else { Some(self.query) }
+    }
+
     pub(super) fn values(self, captures: &'a [String]) -> TemplateValues<'a> {
         TemplateValues {
             scheme: self.client.scheme(),
             host: &self.host.name,
             path: self.path,
-            query: self.query,
+            query: self.template_query(),
             client: Some(self.client.address),
             request_id: self.request_id.copied(),
             captures,
@@ -220,6 +239,7 @@ impl CompiledRoute {
             bypass: AnyOf::new(spec.bypass_cookies.as_deref().unwrap_or_default(), report),
             bypasses_unkeyed: spec.bypass_cookies.iter().flatten().any(|name| name == "@unkeyed"),
             paths,
+            maps_urls: spec.map_urls != Some(false),
             redirect,
             respond: spec.respond.and_then(|code| {
                 let status = StatusCode::from_u16(code).ok().filter(|status| (200..600).contains(&status.as_u16()));
@@ -244,11 +264,11 @@ impl CompiledRoute {
         if !self.expands_headers {
             return None;
         }
-        let captures = self.groups.capture(url.path);
+        let captures = self.groups.capture(url.path, url.path);
         let values = url.values(&captures);
         let query = if is_reduced { self.recipe.query.choose(url.query).sent } else { url.query.into() };
         Some(Arc::new(ExpandedHeaders {
-            request: self.request_templates.expand(TemplateValues { query: &query, ..values }),
+            request: self.request_templates.expand(OwnUrl { query: &query, ..*url }.values(&captures)),
             response: self.response_templates.expand(values),
             request_id: values.request_id,
         }))
@@ -281,15 +301,19 @@ impl CompiledRoute {
     /// site.
     pub(super) fn redirect(&self, own: &OwnUrl<'_>) -> Option<(StatusCode, String)> {
         let RedirectTarget { to, status } = self.redirect.as_ref()?;
-        let query = normalise_query(own.query);
-        let own = &OwnUrl { query: &query, ..*own };
-        let mut location = to.fill(own.values(&self.groups.capture(own.path)));
+        // `OPTIONS *` has no URL.
+        if own.path == "*" && to.follows_path() {
+            return None;
+        }
+        let path = own.spelled_path();
+        let captures = self.groups.capture(own.path, path);
+        let mut location = to.fill(TemplateValues { path, ..own.values(&captures) });
         if location.starts_with('/') {
             location.insert_str(0, &format!("{}://{}", own.client.scheme(), own.host.authority(own.client.is_https)));
         }
-        let is_same_page = is_same_page(&location, own);
-        let is_same_scheme = location.split_once("://").is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case(own.client.scheme()));
-        if is_same_page && (is_same_scheme || own.path.starts_with(ACME_CHALLENGE)) {
+        let url = UrlParts::parse(&location);
+        let is_same_page = is_same_page(&url, own);
+        if is_same_page && (url.has_scheme(own.client.scheme()) || own.path.starts_with(ACME_CHALLENGE)) {
             return None;
         }
         let default = if is_same_page { StatusCode::PERMANENT_REDIRECT } else { StatusCode::FOUND };
@@ -316,19 +340,18 @@ fn fingerprint_of(spec: &RouteSettings, groups: &PathGroups) -> u64 {
     text.extend(spec.backend.host.iter().map(|host| format!(" host {host}")));
     text.extend(spec.ignore_vary.iter().flatten().map(|name| format!(" ignore {name}")));
     text.extend(groups.expressions().map(|expression| format!(" groups {expression:?}")));
+    text.extend(spec.map_urls.map(|maps_urls| format!(" map {maps_urls}")));
     xxh3_64(text.as_bytes())
 }
 
 /// Whether a URL is the request's own, ignoring the scheme. A URL without a port matches the client's port, which a container or load
 /// balancer may have mapped.
-fn is_same_page(location: &str, own: &OwnUrl<'_>) -> bool {
-    let Some((_, rest)) = location.split_once("://") else { return false };
-    let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+fn is_same_page(url: &UrlParts<'_>, own: &OwnUrl<'_>) -> bool {
+    let query = url.query.unwrap_or_default();
     let is_own_host = |host: RequestHost| host.name == own.host.name && (host.port.is_none() || host.port == own.host.port);
-    RequestHost::parse(authority.as_bytes()).is_some_and(is_own_host)
-        && (path == own.path || path.is_empty() && own.path == "/")
-        && query == own.query
+    (url.authority == Some(&own.host.name) || url.host().is_some_and(is_own_host))
+        && (url.path == own.path || TargetPath::parse(url.path).is_ok_and(|path| path.text == own.path))
+        && (query == own.query || normalise_query(query) == normalise_query(own.query))
 }
 
 fn redirect(spec: &RouteSettings, groups: usize, report: &mut impl FnMut(String)) -> Option<RedirectTarget> {

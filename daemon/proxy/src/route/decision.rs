@@ -167,7 +167,14 @@ impl Table {
         self.check_request(head, client.address, origin)?;
 
         let headers = VisibleHeaders { head, client: &client, host: &location.host };
-        let url = OwnUrl { client: &client, host: &location.host, path: &location.path.text, query: location.query, request_id: None };
+        let url = OwnUrl {
+            client: &client,
+            host: &location.host,
+            path: &location.path.text,
+            query: location.query,
+            target: head.target,
+            request_id: None,
+        };
         let MatchedRule { chosen, needs_normal_form } =
             location.match_rule(&headers, &url).map_err(|refusal| refuse(refusal, Some(origin)))?;
         let rule = chosen.found.rule;
@@ -183,7 +190,7 @@ impl Table {
 
         let unsigned = settings.signs_urls().then(|| head.without_signature());
         let (headers, url) = match &unsigned {
-            Some(head) => (VisibleHeaders { head, ..headers }, OwnUrl { query: head.path_and_query().1, ..url }),
+            Some(head) => (VisibleHeaders { head, ..headers }, OwnUrl { query: head.path_and_query().1, target: head.target, ..url }),
             None => (headers, url),
         };
         let upgrade = if head.summary.has_connection_options { wanted_protocol(head.headers) } else { None };
@@ -302,7 +309,8 @@ fn respond_by_rule(origin: &Arc<Origin>, rule: Option<usize>, url: &OwnUrl<'_>, 
     let mut allowed = None;
     let (mut response, reason) = if let Some((status, location)) = settings.redirect(url) {
         let mut response = refuse(status, "redirect", &location, ErrorFormat::of(headers), None);
-        response.headers_mut().insert(LOCATION, HeaderValue::from_str(&location).expect("a URL in normal form is ASCII"));
+        // Neither a target nor a template has control characters, which a header cannot hold.
+        response.headers_mut().extend(HeaderValue::try_from(location).map(|location| (LOCATION, location)));
         (response, "redirect")
     } else if let Some(preflight) = settings.header_rules.as_ref().and_then(|rules| rules.preflight(head)) {
         let (status, detail) = preflight.as_ref().map_or_else(|why| (StatusCode::FORBIDDEN, *why), |_| (StatusCode::NO_CONTENT, ""));

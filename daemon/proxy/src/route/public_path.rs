@@ -5,7 +5,10 @@ use isochrone_config::{UnixUpstream, UpstreamSpec};
 
 use super::host::RequestHost;
 use super::target::TargetPath;
-use super::template::{TemplateSetting, TemplateValues, UrlTemplate};
+use super::template::{TemplateSetting, TemplateValues};
+use super::url_parts::{UrlParts, split_at_first};
+use super::url_template::UrlTemplate;
+use crate::planted::PlantedBug;
 
 /// An address by which an origin may refer to itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,10 +28,8 @@ impl InnerAddresses {
             if let Some(socket) = UnixUpstream::parse(&upstream.url) {
                 return Some(InnerAddress { host: RequestHost::parse(b"localhost")?, base: socket.prefix.into() });
             }
-            let (_, rest) = upstream.url.split_once("://")?;
-            let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-            let base = if path.is_empty() { String::new() } else { format!("/{}", path.trim_end_matches('/')) };
-            Some(InnerAddress { host: RequestHost::parse(authority.as_bytes())?, base: base.into() })
+            let url = UrlParts::parse(&upstream.url);
+            Some(InnerAddress { host: url.host()?, base: url.path.trim_end_matches('/').into() })
         });
         let configured = host.and_then(|host| Some(InnerAddress { host: RequestHost::parse(host.as_bytes())?, base: "".into() }));
         Self(upstreams.chain(configured).collect())
@@ -88,21 +89,24 @@ impl PathChange {
     /// Whether captures have put a dot segment into an upstream target. With `^/img(.*)` and `/static/{1}`, `/img../x` would get out of
     /// `/static`.
     pub(super) fn has_captured_dots(&self, target: &str) -> bool {
-        let is_plain = || TargetPath::parse(target.split('?').next().unwrap_or_default()).is_ok_and(|path| path.with_dots.is_none());
-        self.placeholders().any(|used| matches!(used, Placeholder::Capture(_))) && !is_plain()
+        let is_plain = || TargetPath::parse(split_at_first(target, '?').0).is_ok_and(|path| path.with_dots.is_none());
+        self.rewrite.as_ref().is_some_and(UrlTemplate::may_have_dots) && !is_plain()
     }
 
-    /// The upstream target, or `None` if it is unchanged.
-    pub(super) fn to_upstream(&self, values: TemplateValues<'_>) -> Option<String> {
-        let stripped = self.stripped.as_deref().and_then(|prefix| below(values.path, prefix));
+    /// The upstream target, or `None` if it is unchanged. The path in `values` is a spelling of `normal_path` with the same segments.
+    pub(super) fn to_upstream(&self, normal_path: &str, values: TemplateValues<'_>) -> Option<String> {
+        let prefix = self.stripped.as_deref().filter(|prefix| below(normal_path, prefix).is_some());
+        let stripped = prefix.map(|prefix| {
+            let segments = prefix.matches('/').count();
+            values.path.match_indices('/').nth(segments).map_or("/", |(start, _)| &values.path[start..])
+        });
         if stripped.is_none() && self.rewrite.is_none() {
             return None;
         }
         let values = TemplateValues { path: stripped.unwrap_or(values.path), ..values };
         Some(match &self.rewrite {
             Some(template) => template.fill(values),
-            None if values.query.is_empty() => values.path.to_owned(),
-            None => format!("{}?{}", values.path, values.query),
+            None => values.target(),
         })
     }
 
@@ -127,32 +131,30 @@ impl PathChange {
     /// paths, which work for both HTTP and HTTPS.
     pub(super) fn location(&self, value: &str, own: &RequestHost, inner: &InnerAddresses) -> Option<String> {
         let is_trivial = self.is_trivial() && !inner.has_bases();
-        let (front, rest) = match value.find("//") {
-            Some(at) if at == 0 || value[..at].ends_with(':') && !value[..at].contains('/') => {
-                let end = value[at + 2..].find(['/', '?', '#']).map_or(value.len(), |end| at + 2 + end);
-                value.split_at(end)
-            }
-            _ => ("", value),
+        let mut url = UrlParts::parse(value);
+        let is_own = match url.host() {
+            Some(host) => host.name == own.name && own_port_of(&host) == own_port_of(own),
+            None => url.scheme.is_none() && url.authority.is_none(),
         };
-        let host = front.split_once("//").and_then(|(_, authority)| RequestHost::parse(authority.as_bytes()));
-        let is_own = host.as_ref().is_none_or(|host| host.name == own.name && own_port_of(host) == own_port_of(own));
-        let is_inner = !is_own && inner.0.iter().any(|address| host.as_ref().is_some_and(|host| is_same(host, &address.host, front)));
-        if !is_inner && (!is_own || is_trivial || !rest.starts_with('/') || (host.is_none() && !front.is_empty())) {
+        if !is_own && inner.0.iter().any(|address| is_at(&url, &address.host)) {
+            url = UrlParts { scheme: None, authority: None, path: if url.path.is_empty() { "/" } else { url.path }, ..url };
+        } else if !is_own || is_trivial || !url.path.starts_with('/') {
             return None;
         }
-        let path_end = rest.find(['?', '#']).unwrap_or(rest.len());
-        let path = if path_end == 0 { "/" } else { &rest[..path_end] };
-        let mut public = self.to_public(inner.without_base(path));
-        if (is_inner || front.is_empty()) && public[1.min(public.len())..].trim_start_matches('\t').starts_with(['/', '\\']) {
+        let mut public = self.to_public(inner.without_base(url.path));
+        if url.authority.is_none() && public[1..].trim_start_matches('\t').starts_with(['/', '\\']) {
             // Browsers read `//host` and `/\host` as another site.
             public.insert_str(0, "/.");
         }
-        Some(format!("{}{public}{}", if is_inner { "" } else { front }, &rest[path_end..]))
+        Some(UrlParts { path: &public, ..url }.to_string())
     }
 
     /// Rewrites `Set-Cookie` for clients, or returns `None` if it needs no change. An internal domain is removed, because browsers would
     /// reject the cookie.
     pub(super) fn cookie(&self, value: &str, own: &RequestHost, inner: &InnerAddresses) -> Option<String> {
+        // Browsers reject such a cookie with any path but `/` (RFC 6265bis, "Cookie Name Prefixes").
+        let has_host_prefix = value.trim_start().get(.."__Host-".len()).is_some_and(|start| start.eq_ignore_ascii_case("__Host-"));
+        let keeps_path = has_host_prefix && !PlantedBug::HostCookieMapped.is_planted();
         let mut is_changed = false;
         let mut parts = Vec::new();
         for (index, part) in value.split(';').enumerate() {
@@ -161,7 +163,7 @@ impl PathChange {
                 is_changed = true;
                 continue;
             }
-            if index > 0 && name.eq_ignore_ascii_case("path") && content.starts_with('/') {
+            if index > 0 && name.eq_ignore_ascii_case("path") && content.starts_with('/') && !keeps_path {
                 let public = self.to_public(inner.without_base(content));
                 let public = if content == "/" && public.len() > 1 { public.trim_end_matches('/') } else { &public };
                 if public != content {
@@ -189,10 +191,9 @@ fn own_port_of(host: &RequestHost) -> Option<u16> {
     host.port.filter(|port| !matches!(port, 80 | 443))
 }
 
-fn is_same(host: &RequestHost, inner: &RequestHost, front: &str) -> bool {
-    let default = if front.starts_with("https:") { 443 } else { 80 };
-    let ports = (host.port.unwrap_or(default), inner.port.unwrap_or(default));
-    host.name == inner.name && ports.0 == ports.1
+fn is_at(url: &UrlParts<'_>, inner: &RequestHost) -> bool {
+    let default = if url.has_scheme("https") { 443 } else { 80 };
+    url.host().is_some_and(|host| host.name == inner.name && host.port.unwrap_or(default) == inner.port.unwrap_or(default))
 }
 
 fn is_inner_domain(domain: &str, own: &RequestHost, inner: &InnerAddresses) -> bool {
@@ -229,8 +230,9 @@ mod tests {
             (Some("/blog"), Some("/wp{path}"), "/blog/a", "", Some("/wp/a")),
         ];
         for (strip, rewrite, path, query, expected) in cases {
+            let query = Some(query).filter(|query| !query.is_empty());
             let values = TemplateValues { host: "shop.example", path, query, ..TemplateValues::default() };
-            assert_eq!(change(strip, rewrite).to_upstream(values).as_deref(), expected, "{strip:?} {rewrite:?} {path}");
+            assert_eq!(change(strip, rewrite).to_upstream(path, values).as_deref(), expected, "{strip:?} {rewrite:?} {path}");
         }
     }
 
@@ -274,6 +276,8 @@ mod tests {
             (&same, "path=/x", None),
             (&blog, "s=1; path=/; Secure", Some("s=1; Path=/blog; Secure")),
             (&blog, "s=1; Path=/blog", None),
+            (&blog, "__Host-s=1; Path=/; Secure", None),
+            (&blog, "__host-Http-s=1; Path=/; Secure", None),
             (&blog, "s=1; Path=/admin", Some("s=1; Path=/blog/admin")),
         ];
         for (change, value, expected) in cases {

@@ -36,7 +36,7 @@ pub(super) enum RouteRefusal {
     UnknownHost,
     #[error("{0}")]
     Path(#[from] PathError),
-    #[error("the path is ambiguous: it has an encoded slash or a backslash that some servers treat as a slash")]
+    #[error("the path is ambiguous: it mixes encoded slashes, doubled slashes or backslashes, which servers read differently")]
     HiddenSlash,
     #[error("the path is ambiguous: some servers read it as one that needs other credentials")]
     OtherAccess,

@@ -25,6 +25,7 @@ use super::host::RequestHost;
 use super::query::decoded_name;
 use super::refusal::fixed_response;
 use super::target::TargetPath;
+use super::url_parts::UrlParts;
 use super::{AccessInput, AccessRule, CacheKey, ClientHeaders, ErrorFormat, Identity, Origin, Policy, RequestHead, RequestId};
 use crate::body::ResponseBody;
 use crate::cache::{AcceptedEncodings, vary_by_encoding};
@@ -108,6 +109,11 @@ impl RoutedRequest {
 
     pub(crate) fn backend(&self) -> &Backend {
         self.origin.backends.of(self.rule)
+    }
+
+    /// Whether there is neither an upstream nor a fixed response for it.
+    pub(crate) fn lacks_upstream(&self) -> bool {
+        self.backend().pool.upstreams.is_empty() && self.settings.respond.is_none()
     }
 
     pub(crate) fn request_id(&self) -> Option<RequestId> {
@@ -241,23 +247,23 @@ impl RoutedRequest {
         if !headers.keys().any(|name| name == LOCATION || name == CONTENT_LOCATION || name == SET_COOKIE) {
             return;
         }
-        let own = RequestHost { name: self.key.host.clone(), port: self.port };
-        for name in [LOCATION, CONTENT_LOCATION] {
-            let public = headers
-                .get(&name)
-                .and_then(|value| edit_text(value, |text| self.settings.paths.location(text, &own, &self.backend().inner)));
-            if let Some(public) = public {
-                headers.insert(name, public);
-            }
+        if self.settings.maps_urls {
+            self.map_urls(headers);
         }
-        self.receive_cookies(headers, &own);
         if response.status.is_redirection() && self.redirects_to_itself(headers) {
             remove_targeted_headers(headers);
             headers.append(CACHE_CONTROL, HeaderValue::from_static("private"));
         }
     }
 
-    fn receive_cookies(&self, headers: &mut HeaderMap, own: &RequestHost) {
+    fn map_urls(&self, headers: &mut HeaderMap) {
+        let own = &RequestHost { name: self.key.host.clone(), port: self.port };
+        for name in [LOCATION, CONTENT_LOCATION] {
+            let to_public = |text: &str| self.settings.paths.location(text, own, &self.backend().inner);
+            if let Some(public) = headers.get(&name).and_then(|value| edit_text(value, to_public)) {
+                headers.insert(name, public);
+            }
+        }
         if let http::header::Entry::Occupied(mut cookies) = headers.entry(SET_COOKIE) {
             for cookie in cookies.iter_mut() {
                 if let Some(public) = edit_text(cookie, |text| self.settings.paths.cookie(text, own, &self.backend().inner)) {
@@ -270,20 +276,13 @@ impl RoutedRequest {
     /// Whether `Location` has the request's own key.
     fn redirects_to_itself(&self, headers: &HeaderMap) -> bool {
         let Some(location) = headers.get(LOCATION).and_then(|value| str::from_utf8(value.as_bytes()).ok()) else { return false };
-        let location = location.split_once('#').map_or(location, |(url, _)| url);
-        let target = match location.split_once("//") {
-            Some((scheme, rest)) if scheme.is_empty() || scheme.ends_with(':') => {
-                let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-                if RequestHost::parse(authority.as_bytes()).is_none_or(|host| host.name != self.key.host) {
-                    return false;
-                }
-                target
-            }
-            _ => location,
-        };
-        let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        let path = if path.is_empty() { "/" } else { path };
-        TargetPath::parse(path).is_ok_and(|path| *with_query(&path.text, &self.settings.recipe.query.choose(query).key) == *self.key.path)
+        let url = UrlParts::parse(location);
+        if url.authority.is_some() && url.host().is_none_or(|host| host.name != self.key.host) {
+            return false;
+        }
+        let query = url.query.unwrap_or_default();
+        TargetPath::parse(url.path)
+            .is_ok_and(|path| *with_query(&path.text, &self.settings.recipe.query.choose(query).key) == *self.key.path)
     }
 
     /// Prepares a response for the client each time it is served, after `Age` is set. Removes tags and cache-only headers, and applies the
@@ -337,15 +336,19 @@ impl RoutedRequest {
             return;
         }
         let restore = |location: &str| {
-            let target = isochrone_freshness::resolve_reference(&self.target, location.split(['?', '#']).next()?.as_bytes())?;
+            let url = UrlParts::parse(location);
+            let page = UrlParts { query: None, fragment: None, ..url }.to_string();
+            let target = isochrone_freshness::resolve_reference(&self.target, page.as_bytes())?;
             target.host().filter(|host| self.is_own_host(host))?;
-            let (url, fragment) = location.split_at(location.find('#').unwrap_or(location.len()));
-            let query = url.split_once('?').map(|(_, query)| query);
+            let query = url.query.filter(|query| !query.is_empty());
             let present: BTreeSet<_> = query.unwrap_or_default().split('&').map(decoded_name).collect();
             let lost = self.settings.recipe.query.for_scripts(self.target.query()?);
             let lost: Vec<_> = lost.filter(|parameter| !present.contains(&decoded_name(parameter))).collect();
-            let separator = query.map_or("?", |query| if query.is_empty() { "" } else { "&" });
-            (!lost.is_empty()).then(|| format!("{url}{separator}{}{fragment}", lost.join("&")))
+            if lost.is_empty() {
+                return None;
+            }
+            let parameters: Vec<_> = query.into_iter().chain(lost).collect();
+            Some(UrlParts { query: Some(&parameters.join("&")), ..url }.to_string())
         };
         let location = response.headers.get(LOCATION).and_then(|location| restore(str::from_utf8(location.as_bytes()).ok()?));
         if let Some(location) = location.and_then(|location| HeaderValue::try_from(location).ok()) {

@@ -3,18 +3,17 @@
 use std::sync::Arc;
 
 use isochrone_config::Site;
-use regex_syntax::hir::{Class, Hir, HirKind};
 
 use super::captures::PathGroups;
 use super::compiled::{CompiledRoute, Protection};
 use super::pattern::{AnyOf, RulePattern};
+use super::pattern_examples::common_path;
 use super::site_rules::{OwnRedirect, SiteRules};
+use super::spelling_warnings::spelling_warnings;
 use super::template_warnings::template_warnings;
 
 /// The most pairs of a protected and an earlier rule that are searched for a common path, in one site.
 const PAIRS_MAX: usize = 100_000;
-/// The most example texts for one regular expression.
-const EXAMPLES_MAX: usize = 8;
 
 /// What is wrong with a rule.
 #[derive(Debug, Clone)]
@@ -26,6 +25,8 @@ pub(super) enum RuleWarning {
     Opened(usize, String),
     /// That earlier rule keeps it from turning `access` off.
     StaysProtected(usize),
+    /// That rule protects another spelling of this path, and so takes it away.
+    Overridden(usize, String),
 }
 
 impl RuleWarning {
@@ -36,6 +37,11 @@ impl RuleWarning {
             Self::StaysProtected(earlier) => {
                 format!("`access = \"off\"` has no effect: {} comes first and needs credentials", name_of(*earlier))
             }
+            Self::Overridden(other, path) => format!(
+                "the rule does not apply to paths such as {path:?}: some origins read them as paths that {} protects. To open one, \
+                 give its exact path a rule with `access = \"off\"`",
+                name_of(*other)
+            ),
             Self::Opened(earlier, path) => format!(
                 "the rule does not protect paths such as {path:?}: {} comes first and matches them. Move this rule before it, or set `access` there",
                 name_of(*earlier)
@@ -54,7 +60,7 @@ pub(super) fn site_warnings(site: &Site, rules: &SiteRules) -> Vec<(Option<usize
         let texts = template_warnings(&site.rules[index].route, groups, is_keyed_by_default(&rules.rules[index].route));
         warnings.extend(texts.into_iter().map(|text| (Some(index), RuleWarning::Text(text))));
     }
-    warnings.extend(match_warnings(site, rules).into_iter().map(|(index, warning)| (Some(index), warning)));
+    warnings.extend(match_warnings(site, rules).into_iter().chain(spelling_warnings(rules)).map(|(index, warning)| (Some(index), warning)));
     warnings
 }
 
@@ -69,6 +75,14 @@ fn match_warnings(site: &Site, rules: &SiteRules) -> Vec<(usize, RuleWarning)> {
             if let Some(slip) = slip_in(path) {
                 let effect = if is_protected { "protect" } else { "match" };
                 warnings.push((index, RuleWarning::Text(format!("the path {path:?} does not {effect} what it seems to: {slip}"))));
+            }
+        }
+        let when = &site.rules[index].when;
+        for (condition, names) in [("cookie", &when.cookie), ("query", &when.query)] {
+            if names.iter().any(|name| name.contains('=')) {
+                let text =
+                    format!("`match.{condition}` matches names, and never a text with `=`. Use `match.{condition}_value` for values");
+                warnings.push((index, RuleWarning::Text(text)));
             }
         }
         let own = &site.rules[index].route;
@@ -140,62 +154,4 @@ fn opened_path(rules: &SiteRules, earlier: usize, protected: usize) -> Option<St
         }
     }
     None
-}
-
-/// A path that both patterns match. It may miss one.
-fn common_path(one: &RulePattern, other: &RulePattern) -> Option<Vec<u8>> {
-    fn start(pattern: &RulePattern) -> &[u8] {
-        match pattern {
-            RulePattern::Exact(start) | RulePattern::Prefix(start) | RulePattern::Regex { start, .. } => start,
-            RulePattern::Any | RulePattern::Suffix(_) => b"",
-        }
-    }
-    if !start(one).starts_with(start(other)) && !start(other).starts_with(start(one)) {
-        return None;
-    }
-    let seconds = examples(other);
-    for first in examples(one) {
-        for second in &seconds {
-            for mut path in [first.clone(), second.clone(), [&first[..], second].join(&b'x'), [second, &first[..]].join(&b'x')] {
-                if !path.starts_with(b"/") {
-                    path.insert(0, b'/');
-                }
-                if one.matches(&path) && other.matches(&path) {
-                    return Some(path);
-                }
-            }
-        }
-    }
-    None
-}
-
-/// Some short texts that a pattern matches.
-fn examples(pattern: &RulePattern) -> Vec<Vec<u8>> {
-    let RulePattern::Regex { regex, .. } = pattern else { return vec![pattern.literal().unwrap_or_default().to_vec()] };
-    regex_syntax::ParserBuilder::new()
-        .utf8(false)
-        .build()
-        .parse(regex.as_str())
-        .map(|expression| examples_of(&expression))
-        .unwrap_or_default()
-}
-
-fn examples_of(expression: &Hir) -> Vec<Vec<u8>> {
-    match expression.kind() {
-        HirKind::Empty | HirKind::Look(_) => vec![Vec::new()],
-        HirKind::Literal(literal) => vec![literal.0.to_vec()],
-        HirKind::Class(class) => {
-            let is_member = |byte: &u8| match class {
-                Class::Bytes(class) => class.iter().any(|range| (range.start()..=range.end()).contains(byte)),
-                Class::Unicode(class) => class.iter().any(|range| (range.start()..=range.end()).contains(&char::from(*byte))),
-            };
-            vec![(b'a'..=b'z').chain(b'!'..=b'~').find(is_member).into_iter().collect()]
-        }
-        HirKind::Repetition(repetition) => examples_of(&repetition.sub).iter().map(|text| text.repeat(repetition.min as usize)).collect(),
-        HirKind::Capture(capture) => examples_of(&capture.sub),
-        HirKind::Alternation(choices) => choices.iter().flat_map(examples_of).take(EXAMPLES_MAX).collect(),
-        HirKind::Concat(parts) => parts.iter().map(examples_of).fold(vec![Vec::new()], |starts, ends| {
-            starts.iter().flat_map(|start| ends.iter().map(move |end| [&start[..], end].concat())).take(EXAMPLES_MAX).collect()
-        }),
-    }
 }

@@ -64,6 +64,11 @@ impl CompiledConditions {
         self.query_values.is_contradicted(input) || self.cookie_values.is_contradicted(input)
     }
 
+    /// Whether its `path` condition holds for a decoded path.
+    pub(super) fn has_path(&self, decoded: &[u8]) -> bool {
+        self.paths.as_ref().is_none_or(|paths| paths.matches(decoded))
+    }
+
     /// The first condition that fails.
     pub(super) fn first_mismatch(&self, input: &RuleInput<'_>) -> Option<ConditionName> {
         self.mismatch_in_target(input).or_else(|| self.mismatch_outside_target(input))
@@ -95,7 +100,7 @@ impl CompiledConditions {
     }
 
     fn mismatch_outside_target(&self, input: &RuleInput<'_>) -> Option<ConditionName> {
-        let has_header = |(name, pattern): &(HeaderName, RulePattern)| input.headers.values(name).any(|value| pattern.matches(&value));
+        let has_header = |(name, pattern): &(HeaderName, RulePattern)| input.headers.has_match(name, pattern);
         match () {
             () if !self.headers.iter().all(has_header) => Some("header"),
             () if !self.cookies.as_ref().is_none_or(|names| input.headers.cookies().any(|cookie| names.matches(cookie_name(cookie)))) => {
@@ -240,6 +245,15 @@ impl RuleList {
         });
         let rule = (first < self.rules.len()).then_some(first);
         RuleFound { rule, is_by_target: first_conditional == usize::MAX || first_conditional > first }
+    }
+
+    /// The first rule for a decoded path, whatever its other conditions, among those that `is_wanted` accepts.
+    pub(super) fn first_for_path(&self, decoded: &[u8], is_wanted: impl Fn(usize) -> bool) -> Option<usize> {
+        let mut found = Vec::new();
+        self.index.candidates(decoded, decoded, |candidates| {
+            found.extend(candidates.iter().copied().find(|rule| is_wanted(*rule) && self.rules[*rule].has_path(decoded)));
+        });
+        found.into_iter().min()
     }
 
     /// The first earlier rule that matches every request that this one matches, among those that `may_shadow` accepts.

@@ -18,8 +18,8 @@ pub(super) enum PathError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LenientReading {
     pub(super) path: String,
-    /// Whether there are more differences than doubled slashes, which are a common slip in links.
-    pub(super) has_hidden_slash: bool,
+    /// Whether it differs in several of these ways, so that some servers read it in a third way.
+    pub(super) is_mixed: bool,
 }
 
 /// A path in normal form.
@@ -41,8 +41,8 @@ impl<'a> TargetPath<'a> {
         let escaped = normalise_escapes(raw)?;
         let text = resolve_dots(&escaped, false)?;
         let with_dots = (!raw.is_empty() && escaped != text).then_some(escaped);
-        let has_hidden_slash = text.contains("%2F") || text.contains("%5C") || text.ends_with("%0A");
-        let lenient = if has_hidden_slash || text.contains("//") { Some(read_leniently(&text, has_hidden_slash)?) } else { None };
+        let differences = ["%2F", "%5C", "//"].iter().filter(|slash| text.contains(**slash)).count() + usize::from(text.ends_with("%0A"));
+        let lenient = if differences > 0 { Some(read_leniently(&text, differences)?) } else { None };
         Ok(Self { text: Cow::Owned(text), lenient, with_dots })
     }
 }
@@ -149,8 +149,10 @@ fn resolve_dots(path: &str, rejects_dots: bool) -> Result<String, PathError> {
     Ok(text)
 }
 
-fn read_leniently(path: &str, has_hidden_slash: bool) -> Result<LenientReading, PathError> {
+fn read_leniently(path: &str, differences: usize) -> Result<LenientReading, PathError> {
     let slashed = path.strip_suffix("%0A").unwrap_or(path).replace("%2F", "/").replace("%5C", "/");
+    // Not all servers that decode a slash also merge it, or resolve a dot beside it.
+    let is_mixed = differences > 1 || slashed != path && (slashed.contains("//") || slashed.split('/').any(|segment| segment == "."));
     let slashed = resolve_dots(&slashed, true)?;
     let mut path = String::with_capacity(slashed.len());
     for c in slashed.chars() {
@@ -158,7 +160,7 @@ fn read_leniently(path: &str, has_hidden_slash: bool) -> Result<LenientReading, 
             path.push(c);
         }
     }
-    Ok(LenientReading { path, has_hidden_slash })
+    Ok(LenientReading { path, is_mixed })
 }
 
 /// Part of a query in normal form. Unlike in paths, a lone `%` is common there and stands for itself.
@@ -244,12 +246,13 @@ mod tests {
 
     #[test]
     fn lenient_servers_read_hidden_and_doubled_slashes_as_one() {
-        let read = |raw: &str| TargetPath::parse(raw).expect("a path").lenient.map(|lenient| (lenient.path, lenient.has_hidden_slash));
+        let read = |raw: &str| TargetPath::parse(raw).expect("a path").lenient.map(|lenient| (lenient.path, lenient.is_mixed));
         assert_eq!(read("/a/b"), None);
         assert_eq!(read("//a///b"), Some(("/a/b".to_owned(), false)));
-        assert_eq!(read("/a%2fb"), Some(("/a/b".to_owned(), true)));
+        assert_eq!(read("/a%2fb"), Some(("/a/b".to_owned(), false)));
+        assert_eq!(read("/a%2f%2fb"), Some(("/a/b".to_owned(), true)));
         assert_eq!(read("/a/.%2fb%0a"), Some(("/a/b".to_owned(), true)));
-        assert_eq!(read(r"/a\b"), Some(("/a/b".to_owned(), true)));
+        assert_eq!(read(r"/a\b"), Some(("/a/b".to_owned(), false)));
     }
 
     #[test]

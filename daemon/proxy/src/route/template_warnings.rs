@@ -55,6 +55,7 @@ fn token_warning(setting: TemplateSetting, groups: usize, token: TemplateToken, 
         TemplateToken::Braces(Some(ours)) | TemplateToken::Variable(Some(ours)) => {
             return Some(format!("has `{written}`, which is sent as text: {}", setting.obstacle(ours, groups)?));
         }
+        TemplateToken::Variable(None) if written == "$is_args" => "Write `{uri}`, or `?{query}` in a URL",
         TemplateToken::Variable(None) if written == "$proxy_add_x_forwarded_for" => "Remove the setting: X-Forwarded-For is built in",
         TemplateToken::Variable(None) if NGINX_PREFIXES.split(' ').any(|prefix| written[1..].starts_with(prefix)) => PLACEHOLDERS,
         _ if may_be_secret && token == TemplateToken::Variable(None) && written != value => return None,

@@ -2,14 +2,16 @@
 
 use std::borrow::Cow;
 
+use http::header::{CONNECTION, UPGRADE};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::client::ClientPath;
 use super::head::RequestHead;
-use super::headers::HeaderKind;
+use super::headers::{HeaderKind, wanted_protocol};
 use super::host::RequestHost;
+use super::pattern::RulePattern;
 
-/// A request's headers without the hop-by-hop ones, and and with `X-Forwarded-For` and the like as this daemon writes them.
+/// A request's headers without the hop-by-hop ones, and with `X-Forwarded-For` and the like as this daemon writes them.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct VisibleHeaders<'a> {
     pub(super) head: &'a RequestHead<'a>,
@@ -30,6 +32,23 @@ impl<'a> VisibleHeaders<'a> {
         };
         let passed = self.head.headers.values(name.as_str()).filter(move |_| is_passed);
         passed.map(Cow::Borrowed).chain(own.map(Cow::Owned))
+    }
+
+    /// Whether a rule's condition on a header holds. Unlike the key, a rule also sees hop-by-hop headers.
+    pub(super) fn has_match(&self, name: &HeaderName, pattern: &RulePattern) -> bool {
+        if HeaderKind::of(name.as_str()) != HeaderKind::HopByHop {
+            return self.values(name).any(|value| pattern.matches(&value));
+        }
+        let headers = self.head.headers;
+        let is_upgrade = wanted_protocol(headers).is_some();
+        // A rule for WebSockets must not apply to a request that the origin gets as an ordinary one.
+        if name == UPGRADE && !is_upgrade {
+            return false;
+        }
+        // These are lists of tokens, whose case does not matter. Browsers differ in both.
+        headers.values(name.as_str()).any(|line| pattern.matches(line))
+            || headers.members(name.as_str()).any(|token| pattern.matches(token.to_ascii_lowercase().as_bytes()))
+            || name == CONNECTION && is_upgrade && pattern.matches(b"Upgrade")
     }
 
     /// All lines of a header as one value.

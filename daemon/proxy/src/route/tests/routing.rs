@@ -80,7 +80,8 @@ fn rules_see_the_normal_path_and_the_origin_the_clients() {
 fn a_hidden_slash_is_refused_only_where_it_matters() {
     let table = table(&[shop(RouteSpec::default(), vec![rule(on_path("/admin/*"), off())])]);
     assert_eq!(get(&table, "/@scope%2fpackage", &[]).head.uri.path(), "/@scope%2fpackage");
-    assert_eq!(refusal(&table, "GET", "/admin%2Fusers", &[]), (400, "bad-target"));
+    let either = get(&table, "/admin%2Fusers", &[]);
+    assert_eq!((either.rule, either.uses_cache, either.head.uri.path()), (Some(0), false, "/admin%2Fusers"));
     assert_eq!(refusal(&table, "GET", "/static/..%2fadmin", &[]), (400, "bad-target"));
     assert_eq!(refusal(&table, "GET", "/a%00", &[]), (400, "bad-target"));
 }

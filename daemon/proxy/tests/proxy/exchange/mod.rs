@@ -18,5 +18,6 @@ mod rule_settings;
 mod sharing;
 mod streaming;
 mod tail;
+mod urls;
 mod why;
 mod why_fetch;
