@@ -73,6 +73,18 @@ pub enum PlantedBug {
     EncodedSlashRefused,
     /// I3: a rule that closes all folders also closes the files beside them.
     AnyFileTakenForFolder,
+    /// I5: a request that may be personal waits for another as long as that takes.
+    UserWaitsForAnother,
+    /// I5: a request that may be personal gets the failure of another.
+    FailureInherited,
+    /// I3: a HEAD that may be personal goes upstream as a GET.
+    PersonalHeadConverted,
+    /// H2: an error response turns request collapsing off.
+    ErrorEndsCollapsing,
+    /// `warm` is subject to admission, like a crawler.
+    WarmingNotAdmitted,
+    /// `Cache-Status` says `stored` for a response that a full cache does not admit.
+    RefusalReportedAsStored,
 }
 
 #[cfg(any(test, feature = "planted-bugs"))]

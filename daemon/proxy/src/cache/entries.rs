@@ -205,6 +205,24 @@ impl Cache {
         Ok(Arc::new(object))
     }
 
+    /// Whether an entry or slice of this size would be stored now. One that `is_in_demand` counts as requested recently.
+    pub(crate) fn admission(&self, hash: u128, bytes: u64, is_in_demand: bool) -> Result<(), NotStored> {
+        if self.disk.as_ref().is_some_and(|disk| disk.fits(bytes)) {
+            return Ok(());
+        }
+        Ok(self.memory.admission(hash, bytes, is_in_demand)?)
+    }
+
+    /// Makes a full cache admit the entry or slice that is stored under this hash next.
+    pub(crate) fn admit(&self, hash: u128) {
+        self.stats.remember(hash, MissReason::Requested);
+    }
+
+    /// See [`CacheMemory::claim`].
+    pub(crate) fn claim_memory(&self, bytes: u64) {
+        self.memory.claim(bytes);
+    }
+
     /// Adds an encoded copy of a stored body, and returns the response with it. The copy is kept only if that body is still in memory.
     pub fn add_encoded(&self, key: &CacheKey, object: &Object, copy: &EncodedBody) -> Object {
         let mut copy = copy.clone();
@@ -468,10 +486,7 @@ impl Cache {
         if self.disk.as_ref().is_some_and(|disk| disk.write(hash, content, others)) {
             return Ok(());
         }
-        admitted.map_err(|refusal| match refusal {
-            NotAdmitted::TooLarge => NotStored::Memory,
-            NotAdmitted::Unknown => NotStored::MinUses,
-        })
+        Ok(admitted?)
     }
 
     fn remove(&self, hash: u128) {

@@ -16,6 +16,7 @@ use std::hash::{BuildHasher, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use isochrone_freshness::NotStored;
 use moka::notification::RemovalCause;
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache as Index;
@@ -69,6 +70,15 @@ pub(super) enum NotAdmitted {
     TooLarge,
     /// Memory is full, and the key was not requested recently.
     Unknown,
+}
+
+impl From<NotAdmitted> for NotStored {
+    fn from(refusal: NotAdmitted) -> Self {
+        match refusal {
+            NotAdmitted::TooLarge => Self::Memory,
+            NotAdmitted::Unknown => Self::MinUses,
+        }
+    }
 }
 
 impl CacheMemory {
@@ -150,9 +160,7 @@ impl CacheMemory {
         self.rebalance();
         self.advance_tick(entry.bytes());
         let is_large = std::ptr::eq(class, &self.large);
-        // A large body has evicted others while it arrived. Memory is full if there is no room besides.
-        let has_room = class.has_room(if is_large { 2 * entry.bytes() } else { entry.bytes() })
-            || class.oldest_tick() == 0 && class.has_room(entry.bytes());
+        let has_room = self.has_room(is_large, entry.bytes());
         let is_admitted = is_known || has_room || self.stats.is_recent(hash);
         if !is_admitted {
             self.stats.remember(hash, MissReason::Requested);
@@ -176,6 +184,24 @@ impl CacheMemory {
             self.evict_if_over_budget();
         }
         Ok(())
+    }
+
+    fn has_room(&self, is_large: bool, bytes: u64) -> bool {
+        if !is_large {
+            return self.small.has_room(bytes);
+        }
+        // A large body has evicted others while it arrived. Memory is full if there is no room besides.
+        self.large.has_room(2 * bytes) || self.large.oldest_tick() == 0 && self.large.has_room(bytes)
+    }
+
+    /// What [`Self::put`] would decide now for an entry of this size. It changes nothing.
+    pub(super) fn admission(&self, hash: u128, bytes: u64, is_in_demand: bool) -> Result<(), NotAdmitted> {
+        let is_large = bytes >= LARGE_BYTES_MIN;
+        if is_large && !self.could_keep(bytes) && !self.may_displace_small(bytes) {
+            return Err(NotAdmitted::TooLarge);
+        }
+        let is_admitted = is_in_demand || self.has_room(is_large, bytes) || self.has_entry(hash) || self.stats.is_recent(hash);
+        if is_admitted { Ok(()) } else { Err(NotAdmitted::Unknown) }
     }
 
     /// Changes as entries are offered. An entry must be looked up once in each tick to count as used in it.
@@ -212,14 +238,30 @@ impl CacheMemory {
             }
             return;
         }
+        if self.may_displace_small(bytes) {
+            self.displace_small(bytes);
+        }
+    }
+
+    /// Makes room for a large body that was warmed. While the share of large entries is small, such bodies would evict each other first.
+    pub(super) fn claim(&self, bytes: u64) {
+        if bytes >= LARGE_BYTES_MIN && !self.large.has_room(2 * bytes) && self.claimed.load(Ordering::Relaxed) < self.outside_limit() {
+            self.displace_small(2 * bytes);
+        }
+    }
+
+    /// Whether the oldest small entries are older than the large ones that one of this size would evict.
+    fn may_displace_small(&self, bytes: u64) -> bool {
         // An entry that is larger than the share would displace even the newest.
         let displaced = if self.could_keep(bytes) { self.large.oldest_tick() } else { self.tick().saturating_sub(1) };
-        if bytes <= self.outside_limit() && self.small.oldest_tick() < displaced {
-            let grown = self.available().saturating_sub(self.small.bytes()).max(claimed) + bytes;
-            self.claimed.store(grown.min(claim_max(self.available())), Ordering::Relaxed);
-            for _ in 0..bytes.div_ceil(EVICTION_STEP_BYTES) {
-                self.rebalance();
-            }
+        bytes <= self.outside_limit() && self.small.oldest_tick() < displaced
+    }
+
+    fn displace_small(&self, bytes: u64) {
+        let grown = self.available().saturating_sub(self.small.bytes()).max(self.claimed.load(Ordering::Relaxed)) + bytes;
+        self.claimed.store(grown.min(claim_max(self.available())), Ordering::Relaxed);
+        for _ in 0..bytes.div_ceil(EVICTION_STEP_BYTES) {
+            self.rebalance();
         }
     }
 

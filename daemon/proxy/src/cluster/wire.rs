@@ -149,7 +149,8 @@ pub(crate) struct HomeRequest {
     #[serde(rename = "errand")]
     pub(crate) routed: WireRequest,
     pub(crate) is_refresh: bool,
-    pub(crate) is_shielded: bool,
+    #[serde(rename = "is_shielded")]
+    pub(crate) is_warming: bool,
 }
 
 /// What a home daemon sends before a body.

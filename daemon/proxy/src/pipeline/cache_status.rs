@@ -24,6 +24,8 @@ pub(super) struct CacheStatus {
     pub(super) origin_status: Option<StatusCode>,
     /// The seconds for which it is still fresh; negative if it is stale.
     pub(super) ttl: Option<i64>,
+    /// Whether it passed the checks for storing. The cache may still have refused it.
+    pub(super) is_storable: bool,
     pub(super) is_stored: bool,
     pub(super) not_stored: Option<NotStored>,
     /// Whether it is the response to another client's request.
@@ -45,6 +47,7 @@ impl CacheStatus {
             forwarded: None,
             origin_status: None,
             ttl: None,
+            is_storable: false,
             is_stored: false,
             not_stored: None,
             is_collapsed: false,
@@ -58,6 +61,11 @@ impl CacheStatus {
     /// For a request that went upstream.
     pub(super) fn forwarded(result: CacheResult, reason: ForwardReason) -> Self {
         Self { forwarded: Some(reason), ..Self::of(result) }
+    }
+
+    /// For a response that was offered to the cache.
+    pub(super) fn with_store_result(self, result: Result<(), NotStored>) -> Self {
+        Self { is_storable: true, is_stored: result.is_ok(), not_stored: result.err(), ..self }
     }
 
     /// Appends this cache's entry, after those of the caches that the response has passed.

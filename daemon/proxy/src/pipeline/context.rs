@@ -14,6 +14,7 @@ use isochrone_freshness::{
 use super::lookup::candidate;
 use crate::cache::Object;
 use crate::client_info::{Interim, NoInterim};
+use crate::planted::PlantedBug;
 use crate::route::{CacheKey, Headers, RoutedRequest};
 use crate::upstream::Sending;
 
@@ -28,8 +29,8 @@ pub(super) struct ClusterRole {
     pub(super) is_for_peer: bool,
     /// That daemon has an entry that is about to expire, and wants a newer one.
     pub(super) is_refresh: bool,
-    /// It goes to its home daemon, however far that is.
-    pub(super) is_shielded: bool,
+    /// It comes from `warm`. It goes to its home daemon however far that is, and a full cache admits its response.
+    pub(super) is_warming: bool,
 }
 
 /// Shared by a request and its fetch, which may outlive it.
@@ -88,6 +89,11 @@ impl FetchContext {
         }
         head.headers.extend(conditions);
         head
+    }
+
+    /// Whether its response is stored at the first request, even in a full cache.
+    pub(super) fn skips_admission(&self) -> bool {
+        self.role.is_warming && !PlantedBug::WarmingNotAdmitted.is_planted()
     }
 
     pub(super) fn is_head(&self) -> bool {

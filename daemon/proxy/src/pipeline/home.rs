@@ -62,7 +62,7 @@ impl Fetcher {
     fn reach(&self, context: &FetchContext) -> Duration {
         match context.request.policy.shield {
             Some(false) => Duration::ZERO,
-            None if !context.role.is_shielded => {
+            None if !context.role.is_warming => {
                 let upstreams = self.pool(&context.request).health();
                 upstreams.iter().map(|upstream| upstream.latency).filter(|latency| !latency.is_zero()).min().unwrap_or_default()
             }
@@ -91,8 +91,8 @@ impl Fetcher {
         }
         let home = cluster.home(key.hash, self.reach(context))?;
         let permit = cluster.fills_out.clone().try_acquire_owned().ok()?;
-        let (routed, is_shielded) = (context.request.to_wire(head), context.role.is_shielded);
-        let request = HomeRequest { applied: cluster.applied(), routed, is_refresh: route.is_refresh, is_shielded };
+        let (routed, is_warming) = (context.request.to_wire(head), context.role.is_warming);
+        let request = HomeRequest { applied: cluster.applied(), routed, is_refresh: route.is_refresh, is_warming };
         let frame = encode(&(request, WireHeaders::of(&details::to_headers(&head.extensions))));
         // The home may try several upstreams, each for as long as this daemon would.
         let transfer = &context.request.backend().pool.transfer;
@@ -199,13 +199,13 @@ impl Proxy {
         }
         let permit = cluster.fills_in.try_acquire().ok()?;
         let (request, details): (HomeRequest, WireHeaders) = decode(&first)?;
-        let HomeRequest { applied, routed, is_refresh, is_shielded } = request;
+        let HomeRequest { applied, routed, is_refresh, is_warming } = request;
         let mut request = pipeline.table.load().take_over(routed)?;
         request.head.extensions = details::from_headers(&details.read()?);
         cluster.reaches(&applied).await.then_some(())?;
 
         let (sender, mut interims) = mpsc::channel(INTERIMS_MAX);
-        let role = ClusterRole { is_for_peer: true, is_refresh, is_shielded };
+        let role = ClusterRole { is_for_peer: true, is_refresh, is_warming };
         let context = FetchContext::new(Box::new(request), Arc::new(RelayedInterims(sender)), role);
         let mut serving = Box::pin(pipeline.serve_cacheable(&context));
         let served = loop {

@@ -192,7 +192,9 @@ impl RequestLog {
     pub(super) fn finish(mut self, mut response: Response<ResponseBody>, status: CacheStatus) -> Response<ResponseBody> {
         status.write(response.headers_mut());
         if let Some(capture) = &mut self.capture {
-            (capture.is_stored, capture.ttl, capture.origin_status) = (status.is_stored, status.ttl, status.origin_status);
+            capture.is_stored = status.is_storable && status.not_stored.is_none();
+            capture.ttl = status.ttl;
+            capture.origin_status = status.origin_status;
             capture.response_headers = self.observers.tap.wants_headers().then(|| response.headers().clone());
         }
         if let Some(outcome) = &mut self.outcome {

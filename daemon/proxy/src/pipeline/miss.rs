@@ -34,6 +34,8 @@ use crate::cache::{Object, PurgeEpoch, Tag};
 use crate::planted::PlantedBug;
 use crate::upstream::UpstreamError;
 
+/// How often a request is looked up, if what it found or waited for turns out not to be for it. The last round takes no cache lock.
+pub(super) const ROUNDS_MAX: usize = 3;
 /// While a stale entry could be served instead, a client waits this long for the start of the new body before it gets the new headers (I4).
 const BODY_WAIT: Duration = Duration::from_millis(500);
 
@@ -53,22 +55,23 @@ impl MissHandler {
         Self { storage, fetcher, slices, copies, pauses: RefreshPauses::default(), refreshes: AtomicUsize::new(0) }
     }
 
-    /// Finds a response for a miss. `None` if the request has to be looked up again.
-    pub(super) async fn handle(self: &Arc<Self>, context: &Arc<FetchContext>, miss: Miss, may_collapse: bool) -> Option<Found> {
-        let paused = miss.selected.as_ref().and_then(|_| self.pauses.failure(context.key().hash));
-        if let Some(found) = paused.and_then(|failure| self.serve_stale(context, &miss, &failure, &CacheStatus::of(CacheResult::Stale))) {
+    /// Finds a response for a miss. `None` if the request has to be looked up again. Rounds count from 1.
+    pub(super) async fn handle(self: &Arc<Self>, context: &Arc<FetchContext>, miss: Miss, round: usize) -> Option<Found> {
+        if let Some(found) = self.serve_stale_while_paused(context, &miss, &CacheStatus::of(CacheResult::Stale)) {
             return Some(found);
         }
         let is_uncacheable = self.storage.is_uncacheable(context);
         // A HEAD goes upstream as a GET and fills the cache, unless the body would be of no use.
         let wants_no_body = || is_uncacheable || !miss.is_collapsible || context.range().is_some() || context.request.policy.is_pure_rfc;
-        if context.has_preconditions() || context.is_head() && wants_no_body() {
+        // For one user the two methods may differ, as with a resumable upload.
+        let is_for_user = || context.request.may_name_user() && !PlantedBug::PersonalHeadConverted.is_planted();
+        if context.has_preconditions() || context.is_head() && (wants_no_body() || is_for_user()) {
             return Some(Box::pin(self.forward(context, &miss)).await);
         }
-        if is_uncacheable || !may_collapse || !miss.is_collapsible {
+        if is_uncacheable || round == ROUNDS_MAX || !miss.is_collapsible {
             return self.fetch_alone(context, &miss, is_uncacheable).await;
         }
-        Box::pin(self.collapse(context, miss)).await
+        Box::pin(self.collapse(context, miss, round > 1)).await
     }
 
     async fn fetch_alone(self: &Arc<Self>, context: &Arc<FetchContext>, miss: &Miss, is_uncacheable: bool) -> Option<Found> {
@@ -77,9 +80,9 @@ impl MissHandler {
     }
 
     /// Takes the cache lock, or waits for the request that has it (H2).
-    async fn collapse(self: &Arc<Self>, context: &Arc<FetchContext>, miss: Miss) -> Option<Found> {
+    async fn collapse(self: &Arc<Self>, context: &Arc<FetchContext>, miss: Miss, has_waited: bool) -> Option<Found> {
         let is_purged = |tags: &[Tag], epoch| self.is_purged(context, &miss, tags, epoch);
-        let lock = match self.storage.locks.acquire(context, &miss.vary, self.storage.cache.epoch(), self.storage.now(), is_purged) {
+        let lock = match self.storage.locks.acquire(context, &miss, has_waited, self.storage.cache.epoch(), self.storage.now(), is_purged) {
             LockAttempt::Acquired(lock) => lock,
             LockAttempt::Held(waiter) => return self.wait(context, &miss, waiter).await,
             LockAttempt::Full => return Box::pin(self.fetch_alone(context, &miss, false)).await,
@@ -123,7 +126,7 @@ impl MissHandler {
                 && selecting_fields(context.whole_headers(), &object.stored.vary) == object.asked_fields
                 && context.may_use(object)
         };
-        match waiter.result(context.request.lock_timeout()).await {
+        match waiter.result().await {
             LockResult::Filling(fill) if is_for_us(&fill.head) => {
                 let reader = fill.body.reader(0, fill.length);
                 self.fill_or_stale(context, miss, fill, reader, collapsed(CacheResult::Miss)).await
@@ -138,7 +141,11 @@ impl MissHandler {
             }
             // A response that was uncacheable for a client with cookies may be cacheable for this one.
             LockResult::Uncacheable { was_personal: true } if !context.is_personal() => None,
-            LockResult::Uncacheable { .. } | LockResult::Pending => {
+            LockResult::Uncacheable { .. } | LockResult::ErrorResponse | LockResult::Pending => {
+                if let Some(found) = self.serve_stale_while_paused(context, miss, &CacheStatus::forwarded(CacheResult::Stale, miss.reason))
+                {
+                    return Some(found);
+                }
                 Box::pin(self.fetch_alone(context, miss, self.storage.is_uncacheable(context))).await
             }
         }
@@ -150,21 +157,23 @@ impl MissHandler {
         let status = CacheStatus { own_headers, tries, ..CacheStatus::forwarded(CacheResult::Miss, miss.reason) };
         Some(match reply {
             Reply::Filling(fill, reader) => Box::pin(self.fill_or_stale(context, miss, fill, Some(reader), status)).await?,
-            Reply::Sliced(entry, feed) => (Source::Entry(entry, Some(feed)), CacheStatus { is_stored: true, ..status }),
-            Reply::Revalidated(entry, not_stored) => {
-                let status = CacheStatus {
-                    result: CacheResult::Revalidated,
-                    origin_status: Some(StatusCode::NOT_MODIFIED),
-                    ttl: Some(ttl(&entry.stored, self.storage.now())),
-                    is_stored: not_stored.is_none(),
-                    not_stored,
-                    ..status
-                };
+            Reply::Sliced(entry, feed, stored) => (Source::Entry(entry, Some(feed)), status.with_store_result(stored)),
+            Reply::Revalidated(entry, stored) => {
+                let status = self.revalidated(&entry, status).with_store_result(stored);
+                (Source::Entry(entry, None), status)
+            }
+            Reply::RevalidatedForClient(entry, reason) => {
+                let status = CacheStatus { not_stored: Some(reason), ..self.revalidated(&entry, status) };
                 (Source::Entry(entry, None), status)
             }
             Reply::Private(response, not_stored) => (Source::Uncached(response), CacheStatus { not_stored, ..status }),
             Reply::Failed(failure) => self.fail(context, miss, &failure, status),
         })
+    }
+
+    fn revalidated(&self, entry: &Object, status: CacheStatus) -> CacheStatus {
+        let ttl = Some(ttl(&entry.stored, self.storage.now()));
+        CacheStatus { result: CacheResult::Revalidated, origin_status: Some(StatusCode::NOT_MODIFIED), ttl, ..status }
     }
 
     /// The fill, or the stale entry if the fill's body fails at its start. `None` if the origin turns out to have a newer version.
@@ -231,6 +240,12 @@ impl MissHandler {
             let (response, status) = origin_failed(&context.request, failure, status);
             (Source::Uncached(Box::new(response)), status)
         })
+    }
+
+    /// The stale entry, if its refresh has just failed.
+    fn serve_stale_while_paused(&self, context: &FetchContext, miss: &Miss, status: &CacheStatus) -> Option<Found> {
+        miss.selected.as_ref()?;
+        self.serve_stale(context, miss, &self.pauses.failure(context.key().hash)?, status)
     }
 
     fn serve_stale(&self, context: &FetchContext, miss: &Miss, failure: &OriginFailure, status: &CacheStatus) -> Option<Found> {

@@ -13,7 +13,9 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::context::{ClusterRole, FetchContext};
+use super::lookup::{Lookup, Miss};
 use super::{Pipeline, Proxy};
+use crate::cache::Content;
 use crate::client_info::NoInterim;
 use crate::cluster::tunnel::PeerTunnels;
 use crate::cluster::wire::{CacheCall, WireHeaders, WireKey, decode, encode};
@@ -196,14 +198,30 @@ impl Pipeline {
         }
     }
 
+    async fn is_wholly_cached(&self, context: &FetchContext) -> bool {
+        let entry = match self.storage.lookup(context).await {
+            Lookup::Hit { entry, .. } | Lookup::Miss(Miss { selected: Some(entry), .. }) => entry,
+            Lookup::Miss(_) | Lookup::OnlyIfCached => return false,
+        };
+        match &entry.body.content {
+            Content::Slices(set) => self.misses.slices.has_all(set, 0..set.length),
+            Content::Whole(_) | Content::Pieces(_) => true,
+        }
+    }
+
     async fn warm(&self, url: &Uri) -> Value {
         let Some(request) = self.route_own(url).filter(|request| request.uses_cache) else {
             return json!({ "error": "the URL's route does not use the cache" });
         };
-        let context = FetchContext::new(request, Arc::new(NoInterim), ClusterRole { is_shielded: true, ..ClusterRole::default() });
+        let context = FetchContext::new(request, Arc::new(NoInterim), ClusterRole { is_warming: true, ..ClusterRole::default() });
+        if context.skips_admission() {
+            // It may join a client's fill.
+            self.storage.cache.admit(context.key().hash);
+        }
         let (mut response, status) = self.serve_cacheable(&context).await;
-        while status.not_stored.is_none() && matches!(response.body_mut().frame().await, Some(Ok(_))) {}
-        let is_cached = status.not_stored.is_none() && self.storage.is_cached(context.key()).await;
+        let is_cacheable = status.is_storable || status.not_stored.is_none();
+        while is_cacheable && matches!(response.body_mut().frame().await, Some(Ok(_))) {}
+        let is_cached = is_cacheable && self.is_wholly_cached(&context).await;
         json!({ "status": response.status().as_u16(), "cached": is_cached, "reason": status.not_stored.map(|reason| reason.as_str()).or(status.detail) })
     }
 }

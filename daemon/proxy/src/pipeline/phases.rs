@@ -16,6 +16,7 @@ use super::esi::{EsiRequest, Template, is_template};
 use super::hit::Hit;
 use super::log::{RequestLog, log_hit};
 use super::lookup::Lookup;
+use super::miss::ROUNDS_MAX;
 use super::outcome::CacheResult;
 use super::respond::{Source, refusal};
 use super::site_health::is_health_check;
@@ -24,9 +25,6 @@ use crate::body::{RequestBody, ResponseBody};
 use crate::client_info::ClientInfo;
 use crate::front::{FastPathBody, SimpleRequest};
 use crate::route::{DirectResponse, RequestHead, Route, RoutedRequest};
-
-/// How often a request is looked up, if what it found or waited for turns out not to be for it. The last round takes no cache lock.
-const ROUNDS_MAX: usize = 3;
 
 /// A response and how it came about.
 pub(super) type Served = (Response<ResponseBody>, CacheStatus);
@@ -226,7 +224,7 @@ impl Pipeline {
                     }
                     Some((Source::Entry(entry, None), status))
                 }
-                Lookup::Miss(miss) => Box::pin(self.misses.handle(context, miss, round < ROUNDS_MAX)).await,
+                Lookup::Miss(miss) => Box::pin(self.misses.handle(context, miss, round)).await,
                 Lookup::OnlyIfCached => {
                     let explanation = "The request accepts only a cached response, and there is none.";
                     return refusal(&context.request, StatusCode::GATEWAY_TIMEOUT, "only-if-cached", explanation);

@@ -111,7 +111,11 @@ impl Responder {
         whole: Option<FillReader>,
         mut status: CacheStatus,
     ) -> Option<Served> {
-        (status.is_stored, status.not_stored) = (fill.not_stored.is_none(), fill.not_stored);
+        status.is_storable = fill.not_stored.is_none();
+        status.not_stored = fill.not_stored;
+        if let Some(result) = fill.store_result() {
+            status = status.with_store_result(result);
+        }
         let (mut head, part) = self.head_of(context, &context.request_view(), &fill.head, fill.length, &mut status)?;
         if fill.head.stored.initial_age < Duration::from_secs(1) {
             // The client has it from the origin itself.
@@ -121,7 +125,7 @@ impl Responder {
             BodyPart::Empty => {
                 // A fill without readers would be abandoned.
                 if context.is_head()
-                    && status.is_stored
+                    && status.is_storable
                     && !status.is_collapsed
                     && let Some(whole) = whole
                 {
@@ -187,7 +191,7 @@ impl Responder {
             }
             first => {
                 let mut body = stream_body(stream::iter(first).chain(BodyStream::new(body)).boxed(), Some(length));
-                if status.is_stored && would_origin_compress(&head.headers) && has_compressible_type(&head.headers) {
+                if status.is_storable && would_origin_compress(&head.headers) && has_compressible_type(&head.headers) {
                     body = compress_stream(&context.request, &self.storage.cache, &mut head, body);
                 }
                 Some(finish(context, head, body, status))
@@ -211,7 +215,7 @@ impl Responder {
         mark_template(context, &mut head, Some(&entry.stored.surrogate_fields));
         head.headers.insert(AGE, HeaderValue::from(age.as_secs()));
         // Another daemon stores the response, unless it was renewed for its client only.
-        if context.role.is_for_peer && (status.result != CacheResult::Revalidated || status.is_stored || status.is_collapsed) {
+        if context.role.is_for_peer && (status.result != CacheResult::Revalidated || status.is_storable || status.is_collapsed) {
             let mut stored = entry.stored.clone();
             details::take(&mut stored);
             head.headers.extend(stored.surrogate_fields);
@@ -239,7 +243,7 @@ fn finish(context: &FetchContext, mut head: response::Parts, body: ResponseBody,
     }
     if !context.role.is_for_peer {
         restore_client_etag(context, &mut head);
-        let is_from_cache = status.is_stored || status.is_collapsed || status.ttl.is_some() && status.not_stored.is_none();
+        let is_from_cache = status.is_storable || status.is_collapsed || status.ttl.is_some() && status.not_stored.is_none();
         if is_from_cache && !has_own_headers {
             context.request.finish_shared(&mut head, status.result.as_placeholder());
         } else {

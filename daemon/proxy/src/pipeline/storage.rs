@@ -87,6 +87,9 @@ impl Storage {
         if is_invalidated() {
             return Err(NotStored::Purged);
         }
+        if context.skips_admission() {
+            self.cache.admit(key.hash);
+        }
         let mut stored = self.cache.store_variant(key, object, context.request.variants_max());
         // Another thread may have invalidated the URL between the check and the store.
         if is_invalidated() {
@@ -103,11 +106,6 @@ impl Storage {
     /// Whether a key's URL may have been invalidated after the count was taken.
     pub(super) fn is_invalidated(&self, key: &CacheKey, since: InvalidationCount) -> bool {
         self.invalidations.has_since(key.url_hash(), since)
-    }
-
-    /// Whether a key has an entry in memory or on disk.
-    pub(super) async fn is_cached(&self, key: &CacheKey) -> bool {
-        self.cache.packed(key).is_some() || self.cache.load_from_disk(key).await.is_some()
     }
 
     pub(super) fn add_encoded(&self, key: &CacheKey, object: &Object, copy: &EncodedBody) {

@@ -40,10 +40,12 @@ const REQUESTS_MAX: usize = 3;
 pub(super) enum Reply {
     /// A response that is being stored. The reader keeps its beginning.
     Filling(Arc<Fill>, FillReader),
-    /// A large file, and the response from which its first slices are cut.
-    Sliced(Arc<Object>, Arc<Feed>),
-    /// The selected entry is still valid. With a reason, that holds for this client only.
-    Revalidated(Arc<Object>, Option<NotStored>),
+    /// A large file, the response from which its first slices are cut, and whether the cache accepts them.
+    Sliced(Arc<Object>, Arc<Feed>, Result<(), NotStored>),
+    /// The selected entry is still valid, and whether the cache has accepted its renewal.
+    Revalidated(Arc<Object>, Result<(), NotStored>),
+    /// The selected entry is still valid, but for this reason for this client only.
+    RevalidatedForClient(Arc<Object>, NotStored),
     /// A response for this client alone, and why it is not stored.
     Private(Box<Response<ResponseBody>>, Option<NotStored>),
     Failed(OriginFailure),
@@ -114,10 +116,11 @@ impl Fetch<'_> {
         }
         if let Some(lock) = self.lock {
             lock.notify(match &reply {
-                Reply::Revalidated(entry, None) | Reply::Sliced(entry, _) if self.context.is_shared(&entry.fields, &entry.stored) => {
+                Reply::Revalidated(entry, _) | Reply::Sliced(entry, ..) if self.context.is_shared(&entry.fields, &entry.stored) => {
                     LockResult::Stored(entry.clone())
                 }
                 Reply::Failed(failure) => LockResult::Failed(failure.clone()),
+                Reply::Private(response, _) if is_error(response.status()) => LockResult::ErrorResponse,
                 _ => LockResult::Uncacheable { was_personal: self.context.is_personal() },
             });
         }
@@ -294,17 +297,17 @@ impl Fetch<'_> {
         );
         let reply = match check_update(context, entry, &view) {
             // If a purge has overtaken it, or memory is short, it is still right for the requests that came before.
-            Ok(()) => Reply::Revalidated(
-                self.handler.storage.store(context, renewed.clone(), self.miss.since).unwrap_or_else(|_| renewed.into()),
-                None,
-            ),
+            Ok(()) => match self.handler.storage.store(context, renewed.clone(), self.miss.since) {
+                Ok(entry) => Reply::Revalidated(entry, Ok(())),
+                Err(reason) => Reply::Revalidated(renewed.into(), Err(reason)),
+            },
             Err(reason) => {
                 self.record_uncacheable(reason, entry.status, &response);
                 // The origin has a private version for this client, which the shared validator says nothing about (I1).
                 if context.is_personal() && !self.is_background && reason != NotStored::SetCookie && !context.forbids_storing() {
                     return Step::Retry(Plan::Unconditional);
                 }
-                Reply::Revalidated(renewed.into(), Some(reason))
+                Reply::RevalidatedForClient(renewed.into(), reason)
             }
         };
         Step::Done(reply, asker_fields(&view, context.options()))
@@ -341,8 +344,11 @@ impl Fetch<'_> {
     /// Records that a response is not stored, and what that means for the selected entry. A client's own headers never remove it (I1).
     fn record_uncacheable(&self, reason: NotStored, status: StatusCode, response: &UpstreamResponse) {
         let (context, storage) = (self.context, &self.handler.storage);
-        if status != StatusCode::RANGE_NOT_SATISFIABLE {
+        if !is_error(status) || PlantedBug::ErrorEndsCollapsing.is_planted() {
             storage.record_not_stored(context, reason, response.received);
+        } else if status != StatusCode::RANGE_NOT_SATISFIABLE {
+            // An error says nothing about the page that follows it, so requests go on sharing their fetches (H2).
+            storage.not_stored.record(context.key().hash, reason, response.received);
         }
         let Some(entry) = &self.miss.selected else { return };
         let is_about_resource =
@@ -400,8 +406,14 @@ impl Fetch<'_> {
             response.head.extensions.insert::<PreferredUpstream>(upstream);
         }
         let entry = Object { body: StoredBody::sliced(set), ..new_entry(self.context, stored, &response, since) };
+        let storage = &self.handler.storage;
+        let first_slice = set.slot(bytes.start / SLICE_BYTES);
+        let admission = storage.cache.admission(first_slice, bytes.end - bytes.start, self.context.skips_admission());
         let feed = self.handler.slices.open_feed(set, bytes, response.body);
-        Reply::Sliced(self.handler.storage.store(self.context, entry.clone(), since).unwrap_or_else(|_| entry.into()), feed)
+        match storage.store(self.context, entry.clone(), since) {
+            Ok(entry) => Reply::Sliced(entry, feed, admission),
+            Err(reason) => Reply::Sliced(entry.into(), feed, Err(reason)),
+        }
     }
 }
 
@@ -428,6 +440,10 @@ impl MissHandler {
             HeadEffect::Refresh | HeadEffect::Expire | HeadEffect::Nothing => {}
         }
     }
+}
+
+fn is_error(status: StatusCode) -> bool {
+    status.is_client_error() || status.is_server_error()
 }
 
 /// Whether a status says that the resource is no longer publicly available.

@@ -1,5 +1,7 @@
 //! Which cookies of a cacheable request are in the cache key, and which the origin gets.
 
+use std::sync::LazyLock;
+
 use http::header::{COOKIE, SET_COOKIE};
 use http::{HeaderMap, HeaderValue};
 use isochrone_config::RouteSettings;
@@ -119,6 +121,12 @@ impl CookieRecipe {
         };
         self.forwards_others && response.get_all(SET_COOKIE).iter().any(changes)
     }
+}
+
+/// Whether a request has a cookie that a server may read.
+pub(super) fn has_application_cookie(headers: &HeaderMap) -> bool {
+    static FOR_SCRIPTS: LazyLock<AnyOf> = LazyLock::new(|| AnyOf::new(ANALYTICS, &mut drop));
+    cookies(headers).any(|cookie| !FOR_SCRIPTS.matches(cookie_name(cookie)))
 }
 
 fn is_zero_max_age(attribute: &[u8]) -> bool {

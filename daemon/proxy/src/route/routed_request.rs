@@ -19,6 +19,7 @@ use super::cache_key::with_query;
 use super::client::OwnMark;
 use super::client_headers::{make_private, remove_targeted_headers};
 use super::compiled::{CompiledRoute, EsiSettings};
+use super::cookies::has_application_cookie;
 use super::head::Headers;
 use super::headers::set_upgrade;
 use super::host::RequestHost;
@@ -165,8 +166,15 @@ impl RoutedRequest {
         (transfer.connect_timeout + transfer.first_byte_timeout) * transfer.tries.max(1)
     }
 
-    pub(crate) fn lock_timeout(&self) -> Duration {
-        self.settings.lock_timeout.unwrap_or_else(|| self.fetch_timeout())
+    /// `cache.lock_timeout`.
+    pub(crate) fn lock_timeout(&self) -> Option<Duration> {
+        self.settings.lock_timeout
+    }
+
+    /// Whether the origin may handle it for one user: it has credentials, a cookie that is not for analytics, or an unknown header.
+    pub(crate) fn may_name_user(&self) -> bool {
+        let headers = &self.head.headers;
+        headers.contains_key(AUTHORIZATION) || has_application_cookie(headers) || self.unknown_header(&[]).is_some()
     }
 
     pub(crate) fn variants_max(&self) -> Option<usize> {

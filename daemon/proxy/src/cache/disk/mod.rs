@@ -121,11 +121,16 @@ impl DiskTier {
 
     /// Queues new content for a hash. Returns `false` if it is not accepted; the old content is then removed.
     pub(super) fn write(&self, hash: u128, content: DiskContent, others: OtherVariants) -> bool {
-        let is_queued = content.body_bytes() <= self.bytes_max / 2 && self.queue.write(hash, content, others);
+        let is_queued = self.fits(content.body_bytes()) && self.queue.write(hash, content, others);
         if !is_queued {
             self.remove(hash);
         }
         is_queued
+    }
+
+    /// Whether a body of this size may be written.
+    pub(super) const fn fits(&self, body_bytes: u64) -> bool {
+        body_bytes <= self.bytes_max / 2
     }
 
     /// Whether the content of a hash has to be [renewed](Self::renew) to outlast unused entries.

@@ -3,7 +3,7 @@
 mod body;
 
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -39,9 +39,24 @@ pub(super) struct Fill {
     pub(super) not_stored: Option<NotStored>,
     pub(super) upstream: Option<PreferredUpstream>,
     pub(super) body: Arc<FillBody>,
+    /// Whether the cache will accept it, if its headers tell.
+    expected: Option<Result<(), NotStored>>,
+    /// Whether the cache has accepted it.
+    outcome: OnceLock<Result<(), NotStored>>,
 }
 
 impl Fill {
+    /// What `Cache-Status` can say by now about storing it. That header is sent before the body has arrived.
+    pub(super) fn store_result(&self) -> Option<Result<(), NotStored>> {
+        match self.not_stored {
+            Some(_) => None,
+            None if PlantedBug::RefusalReportedAsStored.is_planted() => Some(Ok(())),
+            None if let Some(outcome) = self.outcome.get() => Some(*outcome),
+            // A body of unknown length may yet turn out too large.
+            None => self.expected.filter(|expected| expected.is_err() || self.length.is_some()),
+        }
+    }
+
     /// Whether a request that comes now may share it. A long body can outlive its freshness, or its own beginning.
     pub(super) fn may_be_joined(&self, context: &FetchContext, now: WallMicros) -> bool {
         let (headers, stored) = (context.whole_headers(), &self.head.stored);
@@ -78,7 +93,7 @@ impl MissHandler {
         let (storage, policy) = (&self.storage, &context.request.policy);
         let length = response.body.size_hint().exact().or_else(|| stored.part.as_ref().map(|part| part.bytes.end - part.bytes.start));
         let not_stored = match () {
-            () if storage.uses.count(context.key().hash) < policy.min_uses.into() => Some(NotStored::MinUses),
+            () if storage.uses.count(context.key().hash) < policy.min_uses.into() && !context.skips_admission() => Some(NotStored::MinUses),
             () if length.is_some_and(|length| length > PIECE_BYTES_MAX as u64 && !storage.cache.can_allocate(length)) => {
                 Some(NotStored::Memory)
             }
@@ -92,7 +107,9 @@ impl MissHandler {
         let upstream = response.upstream().filter(|_| length.is_none_or(|length| length > PIECE_BYTES_MAX as u64));
         let head = new_entry(context, stored, &response, since);
         let is_shared = context.is_shared(&head.fields, &head.stored);
-        let fill = Arc::new(Fill { head, is_shared, length, not_stored, upstream, body });
+        let is_in_demand = context.skips_admission() || lock.as_ref().is_some_and(CacheLock::has_waiters);
+        let expected = self.expected_store_result(context, &head, length, since, is_in_demand);
+        let fill = Arc::new(Fill { head, is_shared, length, not_stored, upstream, body, expected, outcome: OnceLock::new() });
         let lock = lock.map(Arc::new);
         // The pump runs before the waiters. If the body came with the headers, each of them sends both in one write.
         let pump = Pump { handler: self.clone(), context: context.clone(), fill: fill.clone(), since, is_refresh, _lock: lock.clone() };
@@ -101,6 +118,29 @@ impl MissHandler {
             lock.notify(if is_shared { LockResult::Filling(fill.clone()) } else { LockResult::Uncacheable { was_personal: false } });
         }
         (fill, reader)
+    }
+
+    fn expected_store_result(
+        &self,
+        context: &FetchContext,
+        head: &Object,
+        length: Option<u64>,
+        since: Checkpoint,
+        is_in_demand: bool,
+    ) -> Option<Result<(), NotStored>> {
+        let cache = &self.storage.cache;
+        let key = context.key();
+        let is_overtaken = since.epoch < cache.epoch() && cache.is_overtaken(key, head.origin, &head.tags, since.epoch);
+        if is_overtaken || self.storage.is_invalidated(key, since.invalidations) {
+            return Some(Err(NotStored::Purged));
+        }
+        let header_bytes: usize = head.fields.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+        let admission = |body_bytes: u64| cache.admission(key.hash, body_bytes.saturating_add(header_bytes as u64), is_in_demand);
+        match length {
+            Some(length) => Some(admission(length)),
+            // Small and large entries each have a share of memory, and only one of those may be full.
+            None => Some(admission(0)).filter(|if_small| *if_small == admission(PIECE_BYTES_MAX as u64)),
+        }
     }
 }
 
@@ -129,7 +169,7 @@ impl Pump {
             body.push(piece).await;
             // A client that has the last byte may send its next request at once, and must find the entry.
             if *length == Some(received) && !std::mem::replace(&mut is_settled, true) {
-                self.store();
+                self.settle();
             }
             body.wake_readers();
         };
@@ -137,7 +177,7 @@ impl Pump {
         match end {
             Ok(trailers) => {
                 if !is_settled {
-                    self.store();
+                    self.settle();
                 }
                 body.finish(Ok(trailers));
             }
@@ -147,17 +187,26 @@ impl Pump {
                     self.handler.pauses.failed(key, OriginFailure::NoResponse(UpstreamError::Broken(error.to_string())));
                 }
                 storage.record_not_stored(&self.context, reason, storage.now());
+                self.fill.outcome.get_or_init(|| Err(reason));
                 body.finish(Err(error));
             }
         }
     }
 
-    fn store(&self) {
+    /// Stores the complete response, and records the result.
+    fn settle(&self) {
+        let storage = &self.handler.storage;
+        if let Err(reason) = self.fill.outcome.get_or_init(|| self.store()) {
+            storage.record_not_stored(&self.context, *reason, storage.now());
+        }
+    }
+
+    fn store(&self) -> Result<(), NotStored> {
         let (context, storage) = (&self.context, &self.handler.storage);
         if self.is_refresh {
             self.handler.pauses.succeeded(context.key().hash);
         }
-        let Some(body) = self.fill.body.stored_body() else { return storage.record_not_stored(context, NotStored::Memory, storage.now()) };
+        let body = self.fill.body.stored_body().ok_or(NotStored::Memory)?;
         let mut entry = Object { body, ..self.fill.head.clone() };
         if PlantedBug::FillDatedAtItsEnd.is_planted() {
             entry.epoch = storage.cache.epoch();
@@ -166,11 +215,18 @@ impl Pump {
             let cached = storage.cache.entry(context.key()).unwrap_or_default();
             entry = cached.variants.iter().find_map(|other| self.join_parts(&entry, other)).unwrap_or(entry);
         }
-        match storage.store(context, entry, self.since) {
-            Ok(entry) if self.fill.is_shared => self.handler.copies.make_first_copy(context, &entry),
-            Ok(_) => {}
-            Err(reason) => storage.record_not_stored(context, reason, storage.now()),
+        // Clients may have got `stored` already, so it is admitted even if memory has filled up since.
+        if self.fill.expected == Some(Ok(())) {
+            storage.cache.admit(context.key().hash);
         }
+        if context.skips_admission() {
+            storage.cache.claim_memory(entry.body.length);
+        }
+        let entry = storage.store(context, entry, self.since)?;
+        if self.fill.is_shared {
+            self.handler.copies.make_first_copy(context, &entry);
+        }
+        Ok(())
     }
 
     /// Joins a new 206 to a cached one (RFC 9111 section 3.4).

@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use super::SlicedFile;
 use super::feed::FeedTurn;
 use crate::body::BodyError;
+use crate::cache::SLICE_BYTES;
 use crate::details;
 use crate::pipeline::context::range_header;
 use crate::pipeline::delivery::BodyCursor;
@@ -110,6 +111,10 @@ impl SliceLoad {
         let (cache, set) = (&self.file.slices.storage.cache, &self.file.set);
         cache.keep_pace().await;
         self.push_all(cursor).await?;
+        if self.file.context.skips_admission() {
+            cache.admit(set.slot(self.index));
+            cache.claim_memory(SLICE_BYTES);
+        }
         // A slice that is not stored is fetched again when it is needed.
         let _ = self.body.stored_body().map(|body| cache.store_slice(set, self.index, body));
         Ok(())

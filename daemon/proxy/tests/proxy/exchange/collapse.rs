@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use isochrone_test_origin::Reply;
 use tokio::time::{Instant, sleep};
 
 use crate::rig::memory::Site;
@@ -256,5 +257,56 @@ async fn the_number_of_variants_is_a_setting() {
             site.fetch("GET", "/", &format!("x-country: {country}")).await;
         }
         assert_eq!(site.origin_requests(), fetches);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn i5_no_request_waits_long_for_a_users_long_poll_or_gets_its_failure() {
+    for (ann, bob) in [("cookie: session=ann", "cookie: session=bob"), ("x-api-key: ann", "x-api-key: bob"), ("cookie: session=ann", "")] {
+        for (seconds, waited) in [(20, 3), (1, 1)] {
+            let site = Site::new(move |request| match request.raw.contains("ann") {
+                true => Reply::hang_up().after(Duration::from_secs(seconds)),
+                false => respond(200, "cache-control: no-store", "for bob"),
+            });
+            let began = Instant::now();
+            let first = tokio::spawn(site.fetch("GET", "/poll", ann));
+            sleep(Duration::from_millis(10)).await;
+            assert_eq!(site.fetch("GET", "/poll", bob).await.text(), "for bob");
+            assert_eq!(began.elapsed().as_secs(), waited, "{bob}");
+            assert_eq!(first.await.unwrap().status, 502);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn h2_a_slow_public_page_is_still_collapsed_for_guests_and_once_it_is_known_to_be_shared() {
+    let site = Site::new(|_| respond(200, "cache-control: max-age=60", "page").after(Duration::from_secs(8)));
+    let crowd = |cookie: &str| join_all((0..50).map(|client| site.fetch("GET", "/", &format!("cookie: {cookie}={client}"))));
+    tokio::join!(biased; site.fetch("GET", "/", "cookie: session=ann"), crowd("_ga"));
+    assert_eq!(site.origin_requests(), 2, "one for the user, and one for all guests");
+    sleep(Duration::from_secs(61)).await;
+    assert!(crowd("session").await.iter().all(|got| got.text() == "page"));
+    assert_eq!(site.origin_requests(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn h2_the_page_that_follows_an_error_is_fetched_once() {
+    for status in [403, 404, 429, 503] {
+        let site = Site::new(move |request| match request.number {
+            1 | 2 => respond(status, "cache-control: no-store", "not yet").after(Duration::from_millis(100)),
+            _ => respond(200, "cache-control: max-age=60", "video").after(Duration::from_secs(2)),
+        });
+        assert_eq!(site.get("/").await.status, status);
+        assert_eq!(site.get_concurrently(50, "/").await.iter().filter(|got| got.text() == "video").count(), 49);
+        assert_eq!(site.origin_requests(), 3);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn i3_a_head_that_may_name_a_user_stays_a_head() {
+    for (headers, method) in [("cookie: session=ann", "HEAD"), ("tus-resumable: 1.0.0", "HEAD"), ("cookie: _ga=1", "GET")] {
+        let site = Site::new(|_| Reply::fresh("page"));
+        site.fetch("HEAD", "/", headers).await;
+        assert_eq!(site.origin.last().method, method, "{headers}");
     }
 }

@@ -8,6 +8,7 @@ mod collapse;
 mod encodings;
 mod esi;
 mod fast_path;
+mod full_cache;
 mod generated_access;
 mod hit_paths;
 mod origin_failures;
