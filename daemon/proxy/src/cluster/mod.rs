@@ -45,6 +45,7 @@ mod sync;
 mod tests;
 mod topology;
 pub(crate) mod tunnel;
+mod tunnel_limit;
 pub(crate) mod wire;
 
 use std::collections::BTreeMap;
@@ -67,6 +68,7 @@ use crate::planted::PlantedBug;
 use journal::{JournalCursor, PurgeJournal, PurgeVector};
 use receipt::PurgeEvent;
 use topology::{CacheTopology, RoleLimits};
+use tunnel_limit::TunnelLimit;
 use wire::{CacheCall, PurgeEntry};
 
 pub use peers::{CacheMember, CachePeers, ClusterOptions, ClusterParts, PeerChannel, PeerFault};
@@ -81,8 +83,8 @@ pub(crate) struct CacheCluster {
     pub(crate) fills_out: Arc<Semaphore>,
     pub(crate) fills_in: Semaphore,
     /// The same for tunnels.
-    tunnels_out: Arc<Semaphore>,
-    pub(crate) tunnels_in: Semaphore,
+    tunnels_out: Arc<TunnelLimit>,
+    pub(crate) tunnels_in: Arc<TunnelLimit>,
     /// The epoch of the purges that the previous run had applied.
     pub(crate) start_epoch: PurgeEpoch,
     store: StoreId,
@@ -193,8 +195,8 @@ impl CacheCluster {
             me: parts.me,
             fills_out: Arc::new(Semaphore::new(parts.options.fills)),
             fills_in: Semaphore::new(parts.options.fills),
-            tunnels_out: Arc::new(Semaphore::new(parts.options.fills)),
-            tunnels_in: Semaphore::new(parts.options.fills),
+            tunnels_out: TunnelLimit::new(parts.options.fills),
+            tunnels_in: TunnelLimit::new(parts.options.fills),
             options: parts.options,
             peers: parts.peers,
             start_epoch: cache.epoch(),

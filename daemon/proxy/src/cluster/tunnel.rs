@@ -41,15 +41,15 @@ pub(crate) struct PeerTunnels(pub(crate) std::sync::Weak<CacheCluster>);
 
 impl Tunnels for PeerTunnels {
     fn open(&self, site: &str, url: &str) -> BoxFuture<'static, Result<Tunnel, String>> {
-        let request = [&TUNNEL_PREFIX[..], &encode(&TunnelRequest { site: site.to_owned(), url: url.to_owned() })].concat();
-        let opened = open_first(self.0.upgrade(), request.into());
+        let opened = open_first(self.0.upgrade(), TunnelRequest { site: site.to_owned(), url: url.to_owned() });
         Box::pin(async { opened.await.ok_or_else(|| "no other daemon can reach it".to_owned()) })
     }
 }
 
-async fn open_first(cluster: Option<Arc<CacheCluster>>, request: Bytes) -> Option<Tunnel> {
+async fn open_first(cluster: Option<Arc<CacheCluster>>, request: TunnelRequest) -> Option<Tunnel> {
     let cluster = cluster?;
-    let permit = Arc::clone(&cluster.tunnels_out).try_acquire_owned().ok()?;
+    let permit = cluster.tunnels_out.try_acquire(&request.site)?;
+    let request = Bytes::from([&TUNNEL_PREFIX[..], &encode(&request)].concat());
     let open = async |delay: Duration, member: CacheMember| {
         sleep(delay).await;
         let mut channel = cluster.peers.open(member.node).await?;

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use http::request::Parts;
 use http::{Request, response};
@@ -79,19 +78,14 @@ impl Fetcher {
         self.health(origin).iter().filter(|upstream| upstream.is_up).count()
     }
 
-    /// Whether the site's own upstreams can be used from here, or it has none.
-    pub(super) async fn has_healthy_upstream(&self, origin: &Origin, within: Duration) -> bool {
-        let spec = &origin.backends.of(None).pool;
-        spec.upstreams.is_empty() || self.upstreams.pool_for(spec).has_healthy_upstream(within).await
-    }
-
-    pub(super) async fn has_detour(&self, origin: &Origin, within: Duration) -> bool {
-        self.upstreams.pool_for(&origin.backends.of(None).pool).has_detour(within).await
+    /// The pool that a site's health check is about: its own, or else that of its first rule with upstreams.
+    pub(super) fn main_pool(&self, origin: &Origin) -> Option<Arc<Pool>> {
+        Some(self.upstreams.pool_for(origin.backends.pools().find(|spec| !spec.upstreams.is_empty())?))
     }
 
     /// Serves another daemon's tunnel. Only the upstreams of this daemon's own sites can be reached that way.
     pub(super) async fn serve_tunnel(&self, table: Arc<Table>, request: TunnelRequest, channel: Box<dyn PeerChannel>) -> Option<()> {
-        let _permit = self.cluster.get()?.tunnels_in.try_acquire().ok()?;
+        let _permit = self.cluster.get()?.tunnels_in.try_acquire(&request.site)?;
         let origin = table.origins().iter().find(|origin| *origin.name == request.site)?;
         let has_url = |spec: &&PoolSpec| spec.may_detour && spec.upstreams.iter().any(|upstream| upstream.url == request.url);
         let pool = self.upstreams.pool_for(origin.backends.pools().find(has_url)?);

@@ -136,7 +136,10 @@ impl Pipeline {
 
     async fn check_site(self: Arc<Self>, key: (Arc<str>, bool), host: Box<str>, origin: Arc<Origin>) {
         let mut unfit = self.unfitness(&host, &origin).await;
-        if unfit == Some(Unfit::NoOrigin) && self.fetcher.has_detour(&origin, PROBE_TIMEOUT).await {
+        if unfit == Some(Unfit::NoOrigin)
+            && let Some(pool) = self.fetcher.main_pool(&origin)
+            && pool.has_detour(&host, PROBE_TIMEOUT).await
+        {
             unfit = None;
         }
         let is_withdrawn = match unfit {
@@ -171,7 +174,9 @@ impl Pipeline {
             Some(Unfit::NoCertificate)
         } else if origin.site.isolation == Isolation::Refuse && self.is_partitioned() {
             Some(Unfit::Refusing)
-        } else if !self.fetcher.has_healthy_upstream(origin, PROBE_TIMEOUT).await {
+        } else if let Some(pool) = self.fetcher.main_pool(origin)
+            && !pool.has_healthy_upstream(host, PROBE_TIMEOUT).await
+        {
             Some(Unfit::NoOrigin)
         } else {
             None

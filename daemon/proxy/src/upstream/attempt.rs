@@ -58,6 +58,7 @@ pub(super) async fn try_once(
             if let NoConnection::Unreachable(reason) = &error {
                 server.meter.refused.increment(1);
                 server.health.fail(reason);
+                server.reachability.record_no_connection();
             }
             let took = began.elapsed();
             return Attempt { result: Err(AttemptError::NoConnection(error)), connected: took, took, is_reused: false };
@@ -75,6 +76,9 @@ pub(super) async fn try_once(
     };
     let now = Instant::now();
     let took = now - began;
+    if result.is_ok() {
+        server.reachability.record_response();
+    }
     match &result {
         Ok(response) if transfer.retry_on_5xx && is_retryable_status(outgoing.method(), response.status()) => {
             server.health.fail(&format!("it responded with {}", response.status()));
@@ -99,6 +103,7 @@ fn record_failure(server: &UpstreamServer, error: &ExchangeError, is_reused: boo
     counter.increment(1);
     if affects_health {
         server.health.fail(&error.to_string());
+        server.reachability.record_no_response();
     }
 }
 

@@ -1,8 +1,6 @@
 //! The detour of an origin that this daemon cannot reach: a second pool, whose connections are tunnels through other daemons.
 //!
-//! ```text
-//!   direct ──no upstream can be reached, and a tunnel works──> detour ──a direct connection succeeds, or no tunnel does──> direct
-//! ```
+//! A request takes it after it has failed to connect, and takes it first while no upstream is [reachable](super::reachability).
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +12,7 @@ use isochrone_ident::lock;
 use tokio::time::Instant;
 
 use super::outgoing::OutgoingRequest;
-use super::probe::is_any_reachable;
+use super::probe::probe_any;
 use super::{FetchFailure, Fetched, Io, Pool, PoolSpec, UpstreamError, Upstreams};
 
 /// The prefix of an upstream that was reached through a tunnel, among a request's tries.
@@ -35,44 +33,37 @@ pub(super) struct Detour {
     /// Set once the daemon is in a cluster.
     upstreams: Arc<OnceLock<Upstreams>>,
     spec: PoolSpec,
-    is_active: Arc<AtomicBool>,
-    /// When the way that is not in use may be tried.
-    retry_at: Mutex<Option<Instant>>,
+    /// Whether a request has taken it since the last direct response.
+    is_in_use: AtomicBool,
+    /// When the direct way was last probed.
+    probed_at: Mutex<Option<Instant>>,
 }
 
 impl Detour {
     pub(super) fn new(upstreams: Arc<OnceLock<Upstreams>>, direct: &PoolSpec) -> Self {
         let spec = PoolSpec { health: None, may_detour: false, ..direct.clone() };
-        Self { upstreams, spec, is_active: Arc::default(), retry_at: Mutex::default() }
+        Self { upstreams, spec, is_in_use: AtomicBool::default(), probed_at: Mutex::default() }
     }
 
     pub(super) fn pool(&self) -> Option<Arc<Pool>> {
         Some(self.upstreams.get()?.pool_for(&self.spec))
     }
 
-    pub(super) fn is_active(&self) -> bool {
-        self.is_active.load(Ordering::Relaxed)
-    }
-
-    /// Sends a request after `direct` has failed to, or without trying `direct` if the detour is active. Returns `None` if the request was
-    /// not sent.
+    /// Sends a request in place of `direct`. Returns `None` if the request was not sent.
     pub(super) async fn fetch(&self, direct: &Pool, outgoing: &OutgoingRequest<'_>) -> Option<Result<Fetched, FetchFailure>> {
-        let is_due = lock(&self.retry_at).is_none_or(|at| Instant::now() >= at);
-        let was_active = self.is_active();
-        match (was_active, is_due) {
-            (true, true) => self.probe(direct),
-            (false, false) => return None,
-            _ => {}
+        let pool = self.pool()?;
+        if !pool.members.iter().any(|member| member.server.reachability.is_worth_trying(RETRY_INTERVAL)) {
+            return None;
         }
-        let mut result = self.pool()?.fetch_direct(outgoing).await;
+        if self.is_in_use.load(Ordering::Relaxed) {
+            self.probe_if_due(direct, outgoing);
+        }
+        let mut result = pool.fetch_direct(outgoing).await;
         let is_unreachable = matches!(result, Err(FetchFailure { error: UpstreamError::Unreachable(_), .. }));
-        if is_unreachable {
-            self.is_active.store(false, Ordering::Relaxed);
-            self.postpone_retry();
-        } else if !was_active && !self.is_active.swap(true, Ordering::Relaxed) {
+        if !is_unreachable && !self.is_in_use.swap(true, Ordering::Relaxed) {
             tracing::warn!(site = self.spec.name, "cannot reach the origin; connecting through other daemons");
-            self.postpone_retry();
         }
+
         if is_unreachable && outgoing.can_retry() {
             return None;
         }
@@ -83,21 +74,23 @@ impl Detour {
         Some(result)
     }
 
-    fn postpone_retry(&self) {
-        *lock(&self.retry_at) = Some(Instant::now() + RETRY_INTERVAL);
+    /// Logs the end of the detour, after a direct request has succeeded.
+    pub(super) fn record_direct_response(&self) {
+        if self.is_in_use.load(Ordering::Relaxed) && self.is_in_use.swap(false, Ordering::Relaxed) {
+            tracing::info!(site = self.spec.name, "the origin can be reached directly again");
+        }
     }
 
     /// Tries the direct way in the background, so that no client waits for a connection that times out.
-    fn probe(&self, direct: &Pool) {
-        self.postpone_retry();
-        let servers = direct.members.iter().map(|member| Arc::clone(&member.server)).collect();
+    fn probe_if_due(&self, direct: &Pool, outgoing: &OutgoingRequest<'_>) {
+        let mut probed_at = lock(&self.probed_at);
+        if probed_at.is_some_and(|at| at.elapsed() < RETRY_INTERVAL) {
+            return;
+        }
+        *probed_at = Some(Instant::now());
+        let servers = direct.servers();
+        let host = outgoing.host_header().cloned();
         let timeout = direct.transfer.connect_timeout;
-        let is_active = Arc::clone(&self.is_active);
-        let site = Arc::clone(&direct.name);
-        tokio::spawn(async move {
-            if is_any_reachable(servers, timeout).await && is_active.swap(false, Ordering::Relaxed) {
-                tracing::info!(%site, "the origin can be reached directly again");
-            }
-        });
+        tokio::spawn(async move { probe_any(&servers, host.as_ref(), timeout).await });
     }
 }

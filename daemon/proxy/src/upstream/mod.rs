@@ -33,6 +33,7 @@ mod pinned;
 mod pool;
 mod probe;
 mod proxy_protocol;
+mod reachability;
 mod request_body;
 mod response_body;
 mod retry;

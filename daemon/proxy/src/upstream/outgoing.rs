@@ -108,8 +108,12 @@ impl<'a> OutgoingRequest<'a> {
         self.body.length().or_else(declared).map_or(Framing::Chunked, Framing::Length)
     }
 
+    pub(super) fn host_header(&self) -> Option<&HeaderValue> {
+        self.head().headers.get(header::HOST)
+    }
+
     fn host(&self) -> Option<Authority> {
-        Authority::try_from(self.head().headers.get(header::HOST)?.as_bytes()).ok()
+        Authority::try_from(self.host_header()?.as_bytes()).ok()
     }
 
     /// Passes an interim response to the client. A 100 releases the body instead; the listener sends its own 100 when the body is read.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response};
 use isochrone_config::{BalanceSpec, TransferSpec};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -20,7 +20,7 @@ use super::error::ExchangeError;
 use super::meter::UpstreamMeter;
 use super::outgoing::OutgoingRequest;
 use super::pinned::ConnectionOwner;
-use super::probe::is_any_reachable;
+use super::probe::probe_any;
 use super::retry::{UpstreamRetryBudget, is_retryable_status, may_retry_on_new_connection};
 use super::server::{NoConnection, UpstreamServer};
 use super::{BorrowedRequest, FetchFailure, Fetched, Io, Sending, Try, UpstreamError, UpstreamHealth};
@@ -82,21 +82,32 @@ impl Pool {
     async fn fetch(&self, outgoing: &OutgoingRequest<'_>) -> Result<Fetched, FetchFailure> {
         self.meter.requests.increment(1);
         let mut detour = self.detour.as_deref();
-        if let Some(active) = detour.take_if(|detour| detour.is_active())
-            && let Some(result) = Box::pin(active.fetch(self, outgoing)).await
+        if !self.is_reachable()
+            && let Some(detour) = detour.take()
+            && let Some(result) = Box::pin(detour.fetch(self, outgoing)).await
         {
             return result;
         }
         let result = self.fetch_direct(outgoing).await;
-        if let Err(FetchFailure { error: UpstreamError::Unreachable(_), tries }) = &result
+        if let (Ok(_), Some(detour)) = (&result, &self.detour) {
+            detour.record_direct_response();
+        }
+        if let Err(FetchFailure { error: UpstreamError::Unreachable(_), .. }) = &result
             && let Some(detour) = detour
             && outgoing.can_retry()
-            && !self.members.iter().any(|member| is_untried(member, tries) && member.server.health.share() > 0.0)
             && let Some(result) = Box::pin(detour.fetch(self, outgoing)).await
         {
             return result;
         }
         result
+    }
+
+    fn is_reachable(&self) -> bool {
+        self.members.iter().any(|member| member.server.reachability.is_reachable())
+    }
+
+    pub(super) fn servers(&self) -> Vec<Arc<UpstreamServer>> {
+        self.members.iter().map(|member| Arc::clone(&member.server)).collect()
     }
 
     /// Sends a request to this pool's own upstreams.
@@ -192,9 +203,14 @@ impl Pool {
             };
             wanted.map(candidate).collect()
         };
-        let mut found = candidates(&|member, share| !member.is_backup && share > 0.0);
+        // A first attempt finds out whether an upstream is back. A retry may be the last, and does not take that chance.
+        let is_usable = |member: &PoolMember, share: f64| share > 0.0 && (tries.is_empty() || member.server.reachability.is_reachable());
+        let mut found = candidates(&|member, share| !member.is_backup && is_usable(member, share));
         if found.is_empty() {
-            found = candidates(&|member, share| member.is_backup && share > 0.0);
+            found = candidates(&is_usable);
+        }
+        if found.is_empty() {
+            found = candidates(&|_, share| share > 0.0);
         }
         if found.is_empty() {
             found = candidates(&|_, _| true);
@@ -236,18 +252,18 @@ impl Pool {
         if self.errors.is_empty() { format!("{} has no upstream", self.name) } else { self.errors.join("; ") }
     }
 
-    /// Whether an upstream that health checks have not marked down accepts a connection in time.
-    pub(crate) async fn has_healthy_upstream(&self, within: Duration) -> bool {
-        let servers = self.members.iter().map(|member| &member.server).filter(|server| !server.health.is_down());
-        is_any_reachable(servers.cloned().collect(), within).await
+    /// Whether an upstream that health checks have not marked down can be reached with this `Host`. It probes them.
+    pub(crate) async fn has_healthy_upstream(&self, host: &str, within: Duration) -> bool {
+        let host = HeaderValue::from_str(self.transfer.host.as_deref().unwrap_or(host)).ok();
+        let mut servers = self.servers();
+        servers.retain(|server| !server.health.is_down());
+        probe_any(&servers, host.as_ref(), within.min(self.transfer.connect_timeout)).await
     }
 
-    /// Whether requests would take a detour that works.
-    pub(crate) async fn has_detour(&self, within: Duration) -> bool {
+    /// Whether requests take a detour, and that works.
+    pub(crate) async fn has_detour(&self, host: &str, within: Duration) -> bool {
         let Some(detour) = self.detour.as_ref().and_then(|detour| detour.pool()) else { return false };
-        let direct = is_any_reachable(self.members.iter().map(|member| Arc::clone(&member.server)).collect(), within);
-        let (is_direct, is_through_peer) = tokio::join!(biased; direct, detour.has_healthy_upstream(within));
-        !is_direct && is_through_peer
+        !self.is_reachable() && detour.has_healthy_upstream(host, within).await
     }
 
     /// Connects to an upstream for another daemon, unless health checks have marked it down.

@@ -16,6 +16,7 @@ use super::http2::SHARED_UPLOAD_BYTES;
 use super::meter::UpstreamMeter;
 use super::open::ConnectionOpener;
 use super::pinned::ConnectionOwner;
+use super::reachability::Reachability;
 use super::task::BackgroundTask;
 use super::url::{UpstreamProtocol, UpstreamUrl};
 
@@ -27,6 +28,7 @@ pub(super) struct UpstreamServer {
     pub(super) connections: UpstreamConnections,
     pub(super) capacity: Arc<UpstreamCapacity>,
     pub(super) health: ServerHealth,
+    pub(super) reachability: Reachability,
     pub(super) latency: SmoothedLatency,
     pub(super) in_flight: AtomicUsize,
     /// Held while opening a connection that the waiting requests may be able to share.

@@ -26,6 +26,7 @@ use super::names::UpstreamNames;
 use super::open::{ConnectionOpener, TunnelRoute};
 use super::pool::{Pool, PoolMember};
 use super::probe::HealthProbe;
+use super::reachability::Reachability;
 use super::retry::UpstreamRetryBudget;
 use super::server::UpstreamServer;
 use super::task::BackgroundTask;
@@ -220,6 +221,7 @@ impl Upstreams {
             capacity: UpstreamCapacity::new(transfer.max_connections, transfer.max_pending),
             health: previous_health
                 .map_or_else(|| ServerHealth::new(limits(basis)), |health| health.carry_over(limits(basis), basis.health.is_some())),
+            reachability: Reachability::default(),
             latency: SmoothedLatency::new(Instant::now()),
             in_flight: AtomicUsize::new(0),
             opening: tokio::sync::Mutex::new(()),

@@ -49,7 +49,7 @@ impl Site {
     pub(crate) fn start(origin: &MemoryOrigin, build: impl FnOnce(ProxyParts) -> Proxy) -> Self {
         let began = Instant::now();
         let wall = Arc::new(move || WallMicros(BEGINNING + u64::try_from(began.elapsed().as_micros()).expect("a short run")));
-        let net = Arc::new(OriginNet { origin: origin.clone(), has_route: true.into() });
+        let net = Arc::new(OriginNet { origin: origin.clone(), has_route: true.into(), is_filtered: false.into() });
         let reports = Arc::new(Reports::default());
         let proxy = build(ProxyParts { observer: reports.clone(), ..default_parts(wall, net.clone()) });
         Self { proxy, origin: origin.server.clone(), host: HOST, client: client_info(), net, reports }
@@ -120,6 +120,11 @@ impl Site {
     /// Without a route, this proxy's new connections to the origin fail.
     pub(crate) fn set_route(&self, exists: bool) {
         self.net.has_route.store(exists, Ordering::Relaxed);
+    }
+
+    /// Makes a firewall accept this proxy's new connections to the origin, and close them.
+    pub(crate) fn set_filtered(&self, is_filtered: bool) {
+        self.net.is_filtered.store(is_filtered, Ordering::Relaxed);
     }
 
     /// The number of requests that the origin has received.

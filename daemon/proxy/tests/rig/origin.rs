@@ -42,6 +42,8 @@ impl MemoryOrigin {
 pub(super) struct OriginNet {
     pub(super) origin: MemoryOrigin,
     pub(super) has_route: AtomicBool,
+    /// Connections succeed, and are closed at once.
+    pub(super) is_filtered: AtomicBool,
 }
 
 impl Net for OriginNet {
@@ -53,6 +55,9 @@ impl Net for OriginNet {
     fn connect(&self, _to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
         if !self.has_route.load(Ordering::Relaxed) {
             return Box::pin(std::future::ready(Err(io::ErrorKind::NetworkUnreachable.into())));
+        }
+        if self.is_filtered.load(Ordering::Relaxed) {
+            return Box::pin(std::future::ready(Ok(Box::new(tokio::io::empty()) as Box<dyn Io>)));
         }
         if self.origin.server.is_down() {
             return Box::pin(std::future::ready(Err(io::ErrorKind::ConnectionRefused.into())));

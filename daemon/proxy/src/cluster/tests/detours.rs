@@ -7,9 +7,10 @@ use isochrone_test_origin::Reply;
 use tokio::time::sleep;
 
 use super::ms;
-use super::world::{World, numbered, ok};
+use super::world::{OPTIONS, World, numbered, ok, origin};
+use crate::cluster::ClusterOptions;
 use crate::internal::{DaemonHealth, report_daemon_health};
-use crate::rig::Client;
+use crate::rig::{Client, request_to};
 
 fn set_route(world: &World, daemons: &[usize], exists: bool) {
     for daemon in daemons {
@@ -95,6 +96,54 @@ async fn the_health_check_withdraws_a_daemon_only_if_another_does_better() {
     set_route(&world, &[1], false);
     world.partition(2);
     assert_eq!(health(&world).await, [200, 200, 503]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_request_gets_the_detour_however_many_upstreams_there_are() {
+    let rule = "[[origin.rule]]\nmatch.path = '/*'\nupstreams = ['http://a', 'http://b', 'http://c', 'http://d', 'http://e']";
+    let world = World::new(2, rule, numbered).await;
+    set_route(&world, &[1], false);
+    for _ in 0..10 {
+        assert_eq!(world.site(1).upload("POST", "/form", "text").await.status, 200);
+        sleep(ms(4000)).await;
+    }
+    assert_eq!(world.origin_requests(), 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn connections_that_bring_no_response_cause_a_detour_or_fail_the_health_check() {
+    for (settings, status, checks) in [("", 200, [200, 200, 200]), ("shield = false", 502, [200, 503, 200])] {
+        let world = World::new(3, settings, numbered).await;
+        world.site(1).set_filtered(true);
+        for _ in 0..3 {
+            world.site(1).fetch("POST", "/form", "").await;
+        }
+        assert_eq!(health(&world).await, checks);
+        assert_eq!(world.site(1).fetch("POST", "/form", "").await.status, status);
+        world.site(1).set_filtered(false);
+        assert_eq!(health(&world).await, [200, 200, 200]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_daemon_whose_tls_fails_is_withdrawn_before_any_request() {
+    let world = World::new(3, "", numbered).await;
+    let file = origin("shop.example", "tls.ca = '/missing.pem'").replace("http:", "https:");
+    world.proxy(1).activate(isochrone_config::ClusterSpec::parse(&file, "cluster.toml").unwrap().site_list()).unwrap();
+    assert_eq!(health(&world).await, [200, 503, 200]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn i5_one_sites_streams_leave_the_detour_to_the_others() {
+    let script = |request: &isochrone_test_origin::OriginRequest| match request.path() {
+        "/events" => Reply::status("200 OK").header("content-type", "text/event-stream").open_chunks(&["data"], ms(0)),
+        _ => numbered(request),
+    };
+    let world = World::with(ClusterOptions { fills: 8, ..OPTIONS }, 2, &origin("chat.example", "cache = 'off'"), script).await;
+    set_route(&world, &[1], false);
+    let streams = join_all((0..30).map(|_| world.site(1).open(request_to("chat.example", "GET", "/events", "")))).await;
+    assert_eq!(streams.iter().filter(|stream| stream.status() == 200).count(), 8);
+    assert_eq!(world.site(1).fetch("POST", "/order", "").await.status, 200);
 }
 
 struct Draining;
