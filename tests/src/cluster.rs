@@ -36,7 +36,7 @@ const REPORT_EVERY: Duration = Duration::from_millis(250);
 const DRAIN: Duration = Duration::from_millis(200);
 
 /// The defaults of `[proxy.cluster]`.
-const CLUSTER_OPTIONS: ClusterOptions = ClusterOptions {
+pub const CLUSTER_OPTIONS: ClusterOptions = ClusterOptions {
     lease: Duration::from_secs(3),
     heartbeat: Duration::from_millis(250),
     plugin_wait: Duration::from_millis(800),

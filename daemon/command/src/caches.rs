@@ -87,7 +87,7 @@ pub trait CachePeers: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// The members of the set `namespace/key`, or `None` while it cannot be read.
+    /// The members of the set `namespace/key`. While it cannot be read, those of an earlier read or `None`.
     fn read_set(&self, name: &str) -> BoxFuture<'static, Option<Vec<Bytes>>>;
 }
 

@@ -85,6 +85,8 @@ pub enum PlantedBug {
     WarmingNotAdmitted,
     /// `Cache-Status` says `stored` for a response that a full cache does not admit.
     RefusalReportedAsStored,
+    /// I8: a deny list that has not been read counts as empty.
+    UnreadDenyListIsEmpty,
 }
 
 #[cfg(any(test, feature = "planted-bugs"))]

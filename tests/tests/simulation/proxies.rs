@@ -5,6 +5,7 @@ use isochrone_proxy::planted::PlantedBug;
 use isochrone_simulator::shape::Shape;
 use tests::faults::{Fault, Planned};
 use tests::run::{Plan, run};
+use tests::scenario::{pause, play};
 use tests::violation::ViolationKind;
 
 use crate::{TIME, at};
@@ -40,4 +41,35 @@ fn e7_a_leftover_that_is_served_after_the_replicas_have_dropped_the_tombstone_is
         ViolationKind::Resurrection.is_among(&super::run_alone(planted).violations)
     };
     isochrone_pins::assert_caught(&[(Mutation::ServeLeftovers, 6)], 3..12, is_caught);
+}
+
+#[test]
+fn i8_a_daemon_that_starts_without_a_replica_in_reach_has_the_deny_lists_that_it_last_read() {
+    const LISTS: usize = 24;
+    play(&Plan { shape: Some(Shape::of(4, 1, false, 1)), ..crate::scripted(None) }, async |s| {
+        s.settle(4).await;
+        s.settle_with_slots().await;
+        let read_all = async |prefix: &'static str| {
+            s.at(3, async move |node, _| {
+                let peers = node.cache_parts(tests::cluster::CLUSTER_OPTIONS).unwrap().peers;
+                futures_util::future::join_all((0..LISTS).map(|list| peers.read_set(&format!("data/{prefix}{list}")))).await
+            })
+            .await
+        };
+        for list in 0..LISTS {
+            let json = [("content-type", "application/json")];
+            assert_eq!(
+                s.ask(0, http::Method::POST, &format!("/v1/sets/data/{list}"), &json, r#"{"add": ["192.0.2.1"]}"#).await.status,
+                200
+            );
+        }
+        pause(1_000).await;
+        let lists = vec![Some(vec![bytes::Bytes::from("192.0.2.1")]); LISTS];
+        assert_eq!(read_all("").await, lists);
+
+        s.cut(3, true);
+        s.restart(3, true).await;
+        assert_eq!(read_all("").await, lists);
+        assert!(read_all("never-read-").await.contains(&None), "the daemon is no replica of some");
+    });
 }

@@ -2,6 +2,7 @@
 
 mod channel;
 mod journal;
+mod set_copies;
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -21,6 +22,7 @@ use super::wire::NO_SERVICE;
 use crate::eventual::read::ReadPath;
 use channel::MeshChannel;
 use journal::StoredJournal;
+use set_copies::SetCopies;
 
 pub(crate) use channel::serve_channel;
 
@@ -44,6 +46,7 @@ pub(crate) fn cluster_parts(context: &Arc<ReadPath>, options: ClusterOptions) ->
             read_wait: options.lease,
             journal: Arc::new(tokio::sync::Mutex::new(journal)),
             segments: Mutex::new(segments),
+            set_copies: Arc::new(SetCopies::open(&context.store)?),
         }),
         options,
     })
@@ -61,6 +64,7 @@ struct MeshPeers {
     journal: Arc<tokio::sync::Mutex<StoredJournal>>,
     /// The journal segments read at startup, held until the cache takes them.
     segments: Mutex<Vec<Bytes>>,
+    set_copies: Arc<SetCopies>,
 }
 
 impl MeshPeers {
@@ -133,10 +137,16 @@ impl CachePeers for MeshPeers {
     fn read_set(&self, name: &str) -> BoxFuture<'static, Option<Vec<Bytes>>> {
         let place = name.split_once('/').and_then(|(ns, key)| Namespace::new(ns).ok().zip(Key::new(key.to_owned()).ok()));
         let (context, deadline) = (self.context.upgrade(), Instant::now() + self.read_wait);
+        let name = name.to_owned();
+        let copies = Arc::clone(&self.set_copies);
         Box::pin(async move {
             let (ns, key) = place?;
+            let context = context?;
             let read = TypedRead { ns, kind: Kind::Set, key, level: Level::Local, session: None, deadline };
-            Some(if let Some(Datum::Set(members)) = context?.read_typed(read).await.ok()?.datum { members } else { Vec::new() })
+            let Ok(served) = context.read_typed(read).await else { return copies.load(&context.store, &name) };
+            let members = if let Some(Datum::Set(members)) = served.datum { members } else { Vec::new() };
+            copies.save(&context.store, &name, &members).await;
+            Some(members)
         })
     }
 }

@@ -3,13 +3,10 @@
 //! [`AccessControl::decide`] runs for every request, on the fast and the slow path. The fast path serves only what it admits outright.
 //! [`AccessControl::enforce`] carries out any other decision.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
-use bytes::Bytes;
 use http::header::RETRY_AFTER;
 use http::request::Parts;
 use http::{Response, StatusCode};
@@ -20,22 +17,18 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::ClusterCell;
 use super::auth::{AuthDenial, Authenticator, Clearance, Connection};
+use super::deny_lists::DenyLists;
 use super::log::RequestLog;
 use super::outcome::CacheResult;
 use super::phases::{Requester, Served};
 use super::rate::RateTable;
 use super::respond::refusal;
 use crate::body::ResponseBody;
-use crate::cluster::CacheCluster;
-use crate::route::{AddressSet, Origin, Policy, RequestHead, Route, RoutedRequest, Table};
-
-/// The members of each set by its name, and the addresses among them.
-type DenySets = BTreeMap<String, Arc<(Vec<Bytes>, AddressSet)>>;
+use crate::route::{Origin, Policy, RequestHead, Route, RoutedRequest};
 
 /// The state of the access phase.
 pub(super) struct AccessControl {
-    /// The cluster's sets that sites deny.
-    denied_sets: ArcSwap<DenySets>,
+    pub(super) deny_lists: DenyLists,
     /// Created for the first request with a limit.
     rates: OnceLock<RateTable>,
     cluster: ClusterCell,
@@ -46,6 +39,8 @@ pub(super) struct AccessControl {
 #[derive(Debug)]
 pub(super) enum Denial {
     Address,
+    /// A deny list has not been read. This is the decision if the client turns out not to be in it.
+    UnreadDenyList(Box<Decision>),
     Credentials(AuthDenial),
     /// The client may retry after this long.
     Rate(Duration),
@@ -64,18 +59,23 @@ pub(super) struct Admission {
 
 impl AccessControl {
     pub(super) fn new(cluster: ClusterCell, auth: Authenticator) -> Self {
-        Self { denied_sets: ArcSwap::default(), rates: OnceLock::new(), cluster, auth }
+        Self { deny_lists: DenyLists::default(), rates: OnceLock::new(), cluster, auth }
     }
 
     /// Decides on a request by its address, connection and credentials. It neither waits nor counts.
     pub(super) fn decide(&self, route: &Route<'_>, head: &RequestHead<'_>, connection: Connection<'_>, now: WallMicros) -> Decision {
-        if self.denies(route.origin, route.client()) {
-            return Err(Denial::Address);
+        let by_credentials = || {
+            if route.is_guarded() {
+                self.auth.check(route, head, connection, now).map_err(Denial::Credentials)
+            } else {
+                Ok(Clearance::default())
+            }
+        };
+        match self.denies(route.origin, route.client()) {
+            Some(false) => by_credentials(),
+            Some(true) => Err(Denial::Address),
+            None => Err(Denial::UnreadDenyList(Box::new(by_credentials()))),
         }
-        if !route.is_guarded() {
-            return Ok(Clearance::default());
-        }
-        self.auth.check(route, head, connection, now).map_err(Denial::Credentials)
     }
 
     /// Counts a request against its rate limit, completes a pending decision, and adds the client's identity to the request. A pending
@@ -88,9 +88,18 @@ impl AccessControl {
         requester: Requester,
         now: WallMicros,
     ) -> Result<(), Denial> {
-        if matches!(decision, Err(Denial::Address)) {
-            return Err(Denial::Address);
-        }
+        let decision = match decision {
+            Err(Denial::Address) => return Err(Denial::Address),
+            Err(Denial::UnreadDenyList(otherwise)) => {
+                Box::pin(self.wait_for_deny_lists(&request.origin)).await;
+                match self.denies(&request.origin, request.client) {
+                    Some(false) => *otherwise,
+                    Some(true) => return Err(Denial::Address),
+                    None => return Err(Denial::UnreadDenyList(otherwise)),
+                }
+            }
+            decision => decision,
+        };
         // The rate limit comes before the credentials, so that it also limits guessing.
         let RoutedRequest { origin, rule, policy, client, .. } = &*request;
         if let Err(wait) = self.charge(origin, *rule, policy, *client, requester) {
@@ -127,9 +136,19 @@ impl AccessControl {
         self.charge(route.origin, route.rule, route.policy(), route.client(), requester).is_ok()
     }
 
-    fn denies(&self, origin: &Origin, client: IpAddr) -> bool {
-        let is_in = |name| self.denied_sets.load().get(name).is_some_and(|set| set.1.contains(client));
-        origin.denied.contains(client) || origin.site.deny_sets.iter().any(is_in)
+    /// `None` if that depends on a list that has not been read.
+    fn denies(&self, origin: &Origin, client: IpAddr) -> Option<bool> {
+        match &origin.site.deny_sets[..] {
+            _ if origin.denied.contains(client) => Some(true),
+            [] => Some(false),
+            names => self.deny_lists.contain(names, client),
+        }
+    }
+
+    /// Waits a little longer than one read of a site's deny lists may take. Returns whether they have been read.
+    pub(super) async fn wait_for_deny_lists(&self, origin: &Origin) -> bool {
+        let timeout = self.cluster.get().map_or(Duration::ZERO, |cluster| cluster.options.lease + 4 * cluster.options.heartbeat);
+        self.deny_lists.wait_until_read(&origin.site.deny_sets, timeout).await
     }
 
     fn charge(&self, origin: &Origin, rule: Option<usize>, policy: &Policy, client: IpAddr, requester: Requester) -> Result<(), Duration> {
@@ -148,31 +167,6 @@ impl AccessControl {
     pub(super) fn take_spent(&self) -> Vec<(u64, u64)> {
         self.rates.get().map(RateTable::take_spent).unwrap_or_default()
     }
-
-    /// Reads the denied sets again. One that cannot be read stays as it was.
-    pub(super) async fn reload_denied_sets(&self, table: &Table, cluster: &CacheCluster) {
-        let names: BTreeSet<_> = table.origins().iter().flat_map(|origin| origin.site.deny_sets.clone()).collect();
-        let mut sets = BTreeMap::new();
-        for name in names {
-            let before = self.denied_sets.load().get(&name).cloned();
-            let changed = cluster.peers.read_set(&name).await.filter(|members| before.as_ref().is_none_or(|set| set.0 != *members));
-            let set = changed.map(|members| {
-                let texts: Vec<_> = members.iter().map(|member| String::from_utf8_lossy(member).trim().to_owned()).collect();
-                let mut invalid_count = 0;
-                let addresses = AddressSet::parse(&texts, &mut |_| invalid_count += 1);
-                if invalid_count > 0 {
-                    tracing::warn!(
-                        set = name,
-                        faults = invalid_count,
-                        "ignoring members of a denied set that are neither addresses nor ranges"
-                    );
-                }
-                Arc::new((members, addresses))
-            });
-            sets.extend(set.or(before).map(|set| (name, set)));
-        }
-        self.denied_sets.store(Arc::new(sets));
-    }
 }
 
 impl Denial {
@@ -180,6 +174,9 @@ impl Denial {
         let (response, status) = match self {
             Self::Credentials(denial) => return denial.respond(request, log),
             Self::Address => refusal(request, StatusCode::FORBIDDEN, "denied", "This site does not serve your address."),
+            Self::UnreadDenyList(_) => {
+                refusal(request, StatusCode::SERVICE_UNAVAILABLE, "deny-list", "This region cannot check your address at the moment.")
+            }
             Self::Isolated => refusal(
                 request,
                 StatusCode::SERVICE_UNAVAILABLE,

@@ -8,7 +8,7 @@
 //! | phase | module | state |
 //! |---|---|---|
 //! | route, cache key | [`crate::route`] | [`Table`] |
-//! | access | [`access`], [`auth`] | [`AccessControl`], [`Authenticator`] |
+//! | access | [`access`], [`auth`], [`deny_lists`] | [`AccessControl`], [`Authenticator`] |
 //! | lookup | [`lookup`], [`hit`] | [`Storage`] |
 //! | fetch | [`miss`], [`pass`], [`fetch`], [`home`], [`slices`] | [`Fetcher`], [`Slices`] |
 //! | store | [`store`], [`fill`] | [`MissHandler`], [`Storage`] |
@@ -25,6 +25,7 @@ mod cache_lock;
 mod cache_status;
 mod context;
 mod delivery;
+mod deny_lists;
 mod entry_changes;
 mod esi;
 mod failure;
@@ -185,6 +186,7 @@ impl Proxy {
         let table = self.validate(sites)?;
         table.publish_line_numbers();
         self.0.table.store(Arc::new(table));
+        self.0.access.deny_lists.sites_changed.notify_one();
         Ok(())
     }
 

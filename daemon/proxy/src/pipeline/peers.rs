@@ -71,7 +71,7 @@ impl Proxy {
             let cluster = CacheCluster::start(parts, storage.cache.clone(), storage.wall.clone(), pipeline.background.clone());
             pipeline.fetcher.upstreams.use_tunnels(Arc::new(PeerTunnels(Arc::downgrade(&cluster))));
             pipeline.background.spawn(pipeline.clone().send_hints(cluster.clone()));
-            pipeline.background.spawn(pipeline.clone().poll_denied_sets(cluster.clone()));
+            pipeline.background.spawn(pipeline.clone().follow_deny_lists(cluster.clone()));
             cluster
         });
     }
@@ -191,11 +191,8 @@ impl Pipeline {
         }
     }
 
-    async fn poll_denied_sets(self: Arc<Self>, cluster: Arc<CacheCluster>) {
-        loop {
-            self.access.reload_denied_sets(&self.table.load_full(), &cluster).await;
-            sleep(cluster.options.heartbeat).await;
-        }
+    async fn follow_deny_lists(self: Arc<Self>, cluster: Arc<CacheCluster>) {
+        self.access.deny_lists.follow(&self.table, &cluster).await;
     }
 
     async fn is_wholly_cached(&self, context: &FetchContext) -> bool {

@@ -66,6 +66,7 @@ pub(super) fn explain_detail(detail: &str) -> &str {
         "body-slow" => "the client's upload timed out",
         "body-too-large" => "the request's body exceeds `request.body_bytes`",
         "denied" => "the client is in `deny`",
+        "deny-list" => "the daemon has not been able to read a set in `deny` yet",
         "esi" => "an ESI include failed",
         "isolated" => "the daemon is partitioned from the majority and may have missed purges",
         "loop" => "the upstream leads back to this daemon",

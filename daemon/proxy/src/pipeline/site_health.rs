@@ -46,6 +46,7 @@ enum Unfit {
     NoCertificate,
     /// It is isolated, and the site refuses requests then.
     Refusing,
+    NoDenyList,
     NoOrigin,
 }
 
@@ -55,6 +56,7 @@ impl Unfit {
             Self::Draining => "this daemon is about to stop",
             Self::NoCertificate => "this daemon has no valid certificate for the site",
             Self::Refusing => "this daemon is partitioned, and the site refuses requests then",
+            Self::NoDenyList => "this daemon cannot read the site's deny list",
             Self::NoOrigin => "this daemon has no healthy upstream for the site",
         }
     }
@@ -144,7 +146,7 @@ impl Pipeline {
         }
         let is_withdrawn = match unfit {
             None => false,
-            Some(Unfit::Refusing) => true,
+            Some(Unfit::Refusing | Unfit::NoDenyList) => true,
             // Peers that do not respond take longer than the lease.
             Some(Unfit::NoOrigin) => self.is_partitioned() || self.ask_peers(&host).await.contains(&Some(true)) || self.is_partitioned(),
             // A daemon of an earlier release does not respond.
@@ -174,6 +176,8 @@ impl Pipeline {
             Some(Unfit::NoCertificate)
         } else if origin.site.isolation == Isolation::Refuse && self.is_partitioned() {
             Some(Unfit::Refusing)
+        } else if !self.access.wait_for_deny_lists(origin).await {
+            Some(Unfit::NoDenyList)
         } else if let Some(pool) = self.fetcher.main_pool(origin)
             && !pool.has_healthy_upstream(host, PROBE_TIMEOUT).await
         {

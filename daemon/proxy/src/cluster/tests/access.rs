@@ -34,11 +34,27 @@ async fn a_rate_limit_applies_per_daemon_or_cluster_wide() {
 async fn denied_addresses_get_no_hit_and_the_last_read_of_a_set_applies() {
     let world = World::new(1, "deny = [\"198.51.100.0/24\", \"kv:data/blocked\"]", numbered).await;
     let sets =
-        [(None, 200), (Some(vec![]), 200), (Some(vec!["nonsense".into(), "203.0.113.0/30".into()]), 403), (None, 403), (Some(vec![]), 200)];
+        [(None, 503), (Some(vec![]), 200), (Some(vec!["nonsense".into(), "203.0.113.0/30".into()]), 403), (None, 403), (Some(vec![]), 200)];
     for (set, status) in sets {
         world.state().denied = set;
         sleep(ms(300)).await;
         assert_eq!(world.get(0, "/").await.status, status);
         assert_eq!(world.site(0).for_address("198.51.100.7").get("/").await.status, 403);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn i8_requests_wait_for_the_first_read_of_a_deny_list_and_the_health_check_fails_without_it() {
+    let world = World::new(1, "deny = \"kv:data/blocked\"", numbered).await;
+    let health = || world.get(0, "/.well-known/isochrone/health");
+    health().await;
+    assert!(world.get(0, "/").await.cache_status().ends_with("detail=deny-list"));
+    assert_eq!(health().await.status, 503);
+
+    let read = async {
+        sleep(ms(1000)).await;
+        world.state().denied = Some(vec![super::world::CLIENT.into()]);
+    };
+    let (denied, other, ()) = tokio::join!(biased; world.get(0, "/"), world.site(0).for_address("198.51.100.7").get("/"), read);
+    assert_eq!([denied.status, other.status, health().await.status], [403, 200, 200]);
 }
