@@ -16,7 +16,7 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, SizeHint};
 use isochrone_listener::meter::refused;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::connection::Http3Shared;
@@ -37,6 +37,11 @@ pub(super) const SEND_WINDOW_BYTES: RangeInclusive<u64> = 128 << 10..=1 << 20;
 /// The send window is adjusted each time a response has sent this much.
 const ADJUST_EVERY_BYTES: usize = 64 << 10;
 
+/// The limits for discarding the rest of a request's body: its size, its time, and a pause in it.
+const DISCARD_BYTES_MAX: usize = 1 << 30;
+const DISCARD_TIME_MAX: Duration = Duration::from_mins(10);
+const DISCARD_PAUSE_MAX: Duration = Duration::from_secs(5);
+
 /// Serves one request. Returns when the client has the whole response, cancels the request, or stalls.
 pub(super) async fn serve(
     resolver: RequestResolver<QuicTransport, Bytes>,
@@ -52,6 +57,7 @@ pub(super) async fn serve(
         Err(_) => return refused("header_slow"),
     };
     let (mut sender, receiver) = stream.split();
+    let (unread, rest) = oneshot::channel();
     let exchange = async {
         let Some(length) = length_of(request.headers()) else {
             refused("malformed");
@@ -60,7 +66,7 @@ pub(super) async fn serve(
         let method = request.method().clone();
         let (interim, interim_queue) = mpsc::channel(INTERIM_MAX);
         let peer = Peer { address: quic.remote_address(), server_name, interim: InterimSender(interim) };
-        let pending = handler.answer(request.map(|()| Upload { stream: receiver, left: length, is_finished: false }), peer);
+        let pending = handler.answer(request.map(|()| Upload { stream: Some((receiver, unread)), left: length }), peer);
         let sent = async {
             let response = send_interim(&mut sender, pending, interim_queue, limits.idle).await?;
             send(&mut sender, &quic, &method, response, limits.idle).await
@@ -71,13 +77,31 @@ pub(super) async fn serve(
             sender.stop_stream(Code::H3_REQUEST_CANCELLED);
         }
     };
-    tokio::select! {
-        biased;
-        // The client cancelled the request. Dropping the future notifies the handler.
-        () = &mut ended => return,
-        () = exchange => {}
-    }
-    wait_for_delivery(ended, &quic, limits.idle).await;
+    let respond = async {
+        tokio::select! {
+            biased;
+            // The client cancelled the request. Dropping the future notifies the handler.
+            () = &mut ended => return,
+            () = exchange => {}
+        }
+        wait_for_delivery(ended, &quic, limits.idle).await;
+    };
+    tokio::join!(biased; respond, discard_unread(rest));
+}
+
+/// Reads the rest of a body that the handler has dropped. RFC 9114 section 4.1 allows STOP_SENDING instead, but Chromium then waits for its
+/// upload for ever, and never shows the response.
+async fn discard_unread(rest: oneshot::Receiver<UploadStream>) {
+    let Ok(mut stream) = rest.await else { return };
+    let discard = async {
+        let mut bytes = 0;
+        while bytes < DISCARD_BYTES_MAX
+            && let Ok(Ok(Some(data))) = timeout(DISCARD_PAUSE_MAX, stream.recv_data()).await
+        {
+            bytes += data.remaining();
+        }
+    };
+    drop(timeout(DISCARD_TIME_MAX, discard).await);
 }
 
 /// Waits until the client has acknowledged the whole response, as long as it makes progress. Closing the connection earlier would discard
@@ -117,6 +141,7 @@ enum SendError {
 }
 
 type Http3Reply = RequestStream<QuicSender, Bytes>;
+type UploadStream = RequestStream<QuicReceiver, Bytes>;
 
 /// Sends interim responses until the final one is ready.
 async fn send_interim(
@@ -198,10 +223,18 @@ fn complete(headers: &mut HeaderMap, status: StatusCode, method: &Method, length
 
 /// The streaming body of an HTTP/3 request.
 pub struct Upload {
-    stream: RequestStream<QuicReceiver, Bytes>,
+    /// The stream, and where it goes if it is dropped unread. `None` after its end or an error.
+    stream: Option<(UploadStream, oneshot::Sender<UploadStream>)>,
     /// The bytes that remain according to `Content-Length`.
     left: Option<u64>,
-    is_finished: bool,
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        if let Some((stream, unread)) = self.stream.take() {
+            drop(unread.send(stream));
+        }
+    }
 }
 
 /// Why a request body is incomplete.
@@ -235,10 +268,8 @@ impl Body for Upload {
     type Error = Broken;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Broken>>> {
-        if self.is_finished {
-            return Poll::Ready(None);
-        }
-        let received = match ready!(self.stream.poll_recv_data(cx)) {
+        let Some((stream, _)) = &mut self.stream else { return Poll::Ready(None) };
+        let received = match ready!(stream.poll_recv_data(cx)) {
             Ok(Some(mut data)) => Ok(Some(data.copy_to_bytes(data.remaining()))),
             Ok(None) => Ok(None),
             Err(error) => Err(Broken::Stream(error)),
@@ -248,7 +279,9 @@ impl Body for Upload {
             Ok(None) => self.left.is_some_and(|left| left > 0).then_some(Err(Broken::Length)),
             Err(broken) => Some(Err(broken)),
         };
-        self.is_finished = !matches!(next, Some(Ok(_)));
+        if !matches!(next, Some(Ok(_))) {
+            self.stream = None;
+        }
         Poll::Ready(next)
     }
 

@@ -53,11 +53,24 @@ impl<A: RequestHandler> Gate<A> {
         if starts_connection_auth(request.headers()) {
             request.extensions_mut().insert(ConnectionAuth::default());
         }
-        let mut request = request.map(|body| TimedUpload::new(body, self.limits.body_idle).boxed_unsync());
-        match detect_empty_body(&mut request).await {
-            Ok(()) => self.handler.answer(request, client_info).await,
-            Err(refusal) => refuse(refusal, &client_info),
+        let (head, body) = request.into_parts();
+        let (body, in_flight) = TimedUpload::new(body, self.limits.body_idle);
+        let mut request = Request::from_parts(head, body.boxed_unsync());
+        if let Err(refusal) = detect_empty_body(&mut request).await {
+            return refuse(refusal, &client_info);
         }
+        let has_upload = !request.body().is_end_stream();
+        let response = self.handler.answer(request, client_info).await;
+        if !has_upload {
+            return response;
+        }
+        in_flight.begin();
+        // The listener drops the body, and so this closure, when the response ends.
+        let hold = move |error| {
+            let _held = &in_flight;
+            error
+        };
+        response.map(|body| body.map_err(hold).boxed_unsync())
     }
 }
 

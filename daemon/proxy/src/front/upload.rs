@@ -2,6 +2,8 @@
 
 use std::fmt::Display;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -47,6 +49,23 @@ pub(super) async fn detect_empty_body(request: &mut Request<RequestBody>) -> Res
     Ok(())
 }
 
+/// Suspends the idle timeout of a [`TimedUpload`], from [`Self::begin`] until it is dropped.
+///
+/// A client may have nothing to send while it receives, as with a gRPC watch. The response's own timeouts bound the exchange then.
+pub(super) struct ResponseInFlight(Arc<AtomicBool>);
+
+impl ResponseInFlight {
+    pub(super) fn begin(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Drop for ResponseInFlight {
+    fn drop(&mut self) {
+        self.0.store(false, Ordering::Relaxed);
+    }
+}
+
 /// A body that fails with [`BodyError::Silent`] if it is polled and no data arrives for too long. Its total time has no limit.
 pub(super) struct TimedUpload<B> {
     /// Dropped at its end, so that the connection learns of it at once.
@@ -54,19 +73,24 @@ pub(super) struct TimedUpload<B> {
     idle_timeout: Duration,
     waiting_since: Option<Instant>,
     timer: Option<Pin<Box<Sleep>>>,
+    is_suspended: Arc<AtomicBool>,
 }
 
 impl<B: Body> TimedUpload<B> {
-    pub(super) const fn new(body: B, idle_timeout: Duration) -> Self {
-        Self { body: Some(body), idle_timeout, waiting_since: None, timer: None }
+    pub(super) fn new(body: B, idle_timeout: Duration) -> (Self, ResponseInFlight) {
+        let is_suspended = Arc::default();
+        let response = ResponseInFlight(Arc::clone(&is_suspended));
+        (Self { body: Some(body), idle_timeout, waiting_since: None, timer: None, is_suspended }, response)
     }
 
     fn poll_timeout(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let end = *self.waiting_since.get_or_insert_with(Instant::now) + self.idle_timeout;
+        let mut end = *self.waiting_since.get_or_insert_with(Instant::now) + self.idle_timeout;
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(end)));
         // The timer may still be set for an earlier wait.
         while timer.as_mut().poll(cx).is_ready() {
-            if Instant::now() >= end {
+            if self.is_suspended.load(Ordering::Relaxed) {
+                end = *self.waiting_since.insert(Instant::now()) + self.idle_timeout;
+            } else if Instant::now() >= end {
                 return Poll::Ready(());
             }
             timer.as_mut().reset(end);
@@ -130,7 +154,7 @@ mod tests {
             sleep(Duration::from_secs(*left.next()?)).await;
             Some((Ok(Frame::data(Bytes::from_static(b"x"))), left))
         });
-        TimedUpload::new(StreamBody::new(Box::pin(parts)), IDLE_TIMEOUT)
+        TimedUpload::new(StreamBody::new(Box::pin(parts)), IDLE_TIMEOUT).0
     }
 
     #[tokio::test(start_paused = true)]
@@ -146,6 +170,16 @@ mod tests {
         assert!(!body.is_end_stream());
         assert_eq!(body.frame().await.expect("an error").expect_err("an error"), BodyError::Silent);
         assert!(body.is_end_stream() && body.frame().await.is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_body_may_pause_while_its_response_is_in_flight() {
+        let silence = stream::pending::<Result<Frame<Bytes>, String>>();
+        let (mut body, response) = TimedUpload::new(StreamBody::new(silence), IDLE_TIMEOUT);
+        response.begin();
+        assert!(tokio::time::timeout(IDLE_TIMEOUT * 10, body.frame()).await.is_err());
+        drop(response);
+        assert!(matches!(tokio::time::timeout(IDLE_TIMEOUT * 2, body.frame()).await, Ok(Some(Err(BodyError::Silent)))));
     }
 
     #[tokio::test(start_paused = true)]

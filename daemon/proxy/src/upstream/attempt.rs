@@ -71,7 +71,7 @@ pub(super) async fn try_once(
     let (connection, url) = lease.parts();
     let result = match exchange(connection, url, outgoing, sent, transfer.first_byte_timeout, transfer.between_bytes_timeout).await {
         Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS => Box::pin(switch_protocols(response, lease)).await,
-        Ok(response) => Ok(attach_body(response, lease, outgoing.body.blame(), transfer.between_bytes_timeout)),
+        Ok(response) => Ok(attach_body(response, lease, outgoing.body.progress(), transfer.between_bytes_timeout)),
         Err(error) => Err(error),
     };
     let now = Instant::now();
@@ -84,7 +84,7 @@ pub(super) async fn try_once(
             server.health.fail(&format!("it responded with {}", response.status()));
         }
         Ok(_) => server.succeed(took, now),
-        Err(_) if outgoing.body.blame().is_some_and(|blame| blame.is_set()) => {}
+        Err(_) if outgoing.body.progress().is_some_and(|upload| upload.is_client_at_fault()) => {}
         Err(error) => record_failure(server, error, is_reused),
     }
     Attempt { result: result.map_err(AttemptError::Exchange), connected, took, is_reused }

@@ -29,18 +29,26 @@ const CONTINUE_WAIT: Duration = Duration::from_secs(1);
 /// A body that can be sent again until more than [`KEPT_BYTES`] of it were read. An empty body needs no allocation.
 pub(super) struct ReplayBody(Option<Arc<Mutex<UploadSource>>>);
 
-/// Set while an upload waits for its client, and once the client has failed. An upstream that gives up on such a request, or sends nothing
-/// meanwhile, is not unhealthy.
-#[derive(Clone, Default)]
-pub(super) struct ClientBlame(Arc<AtomicBool>);
+/// What the response's side knows about the upload. It does not keep the client's body alive.
+pub(super) struct UploadProgress {
+    is_client_at_fault: AtomicBool,
+    last_piece: Mutex<Instant>,
+}
 
-impl ClientBlame {
-    pub(super) fn is_set(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+impl UploadProgress {
+    /// True while the upload waits for its client, and once the client has failed. An upstream that gives up on such a request, or sends
+    /// nothing meanwhile, is not unhealthy.
+    pub(super) fn is_client_at_fault(&self) -> bool {
+        self.is_client_at_fault.load(Ordering::Relaxed)
     }
 
-    fn set(&self, is_set: bool) {
-        self.0.store(is_set, Ordering::Relaxed);
+    fn blame_client(&self, is_at_fault: bool) {
+        self.is_client_at_fault.store(is_at_fault, Ordering::Relaxed);
+    }
+
+    /// When the last piece was read from the client.
+    pub(super) fn last_piece(&self) -> Instant {
+        *lock(&self.last_piece)
     }
 }
 
@@ -60,9 +68,7 @@ struct UploadSource {
     waker: Option<Waker>,
     /// The current attempt has asked the client for more and got nothing yet.
     awaits_client: bool,
-    blame: ClientBlame,
-    /// When the last piece was read from the client.
-    last_progress: Instant,
+    progress: Arc<UploadProgress>,
 }
 
 impl ReplayBody {
@@ -84,8 +90,7 @@ impl ReplayBody {
             awaits_continue: false,
             waker: None,
             awaits_client: false,
-            blame: ClientBlame::default(),
-            last_progress: Instant::now(),
+            progress: Arc::new(UploadProgress { is_client_at_fault: AtomicBool::new(false), last_piece: Mutex::new(Instant::now()) }),
         }))))
     }
 
@@ -103,8 +108,8 @@ impl ReplayBody {
         self.0.as_ref().is_none_or(|source| lock(source).can_replay)
     }
 
-    pub(super) fn blame(&self) -> Option<ClientBlame> {
-        self.0.as_ref().map(|source| lock(source).blame.clone())
+    pub(super) fn progress(&self) -> Option<Arc<UploadProgress>> {
+        self.0.as_ref().map(|source| lock(source).progress.clone())
     }
 
     /// The body from its start. An earlier attempt that still reads gets an error. With `expects_continue`, nothing is read from the client
@@ -114,7 +119,7 @@ impl ReplayBody {
         let mut locked = lock(source);
         locked.attempt += 1;
         (locked.awaits_continue, locked.awaits_client) = (expects_continue, false);
-        locked.blame.set(false);
+        locked.progress.blame_client(false);
         let continue_timer = expects_continue.then(|| Box::pin(sleep(CONTINUE_WAIT)));
         SentBody(Some(UploadReader { source: Arc::clone(source), attempt: locked.attempt, next: 0, is_done: false, continue_timer }))
     }
@@ -139,7 +144,7 @@ impl ReplayBody {
     /// that is now: the client's pause is bounded by the body's own idle timeout.
     pub(super) fn progress_since(&self, since: Instant) -> Option<Instant> {
         let source = lock(self.0.as_ref()?);
-        Some(if source.awaits_client { Instant::now() } else { source.last_progress }).filter(|progress| *progress > since)
+        Some(if source.awaits_client { Instant::now() } else { source.progress.last_piece() }).filter(|progress| *progress > since)
     }
 }
 
@@ -160,9 +165,9 @@ impl UploadSource {
     fn poll_client(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let polled = Pin::new(&mut self.client).poll_frame(cx);
         self.awaits_client = polled.is_pending();
-        self.blame.set(matches!(polled, Poll::Pending | Poll::Ready(Some(Err(_)))));
+        self.progress.blame_client(matches!(polled, Poll::Pending | Poll::Ready(Some(Err(_)))));
         let frame = ready!(polled);
-        self.last_progress = Instant::now();
+        *lock(&self.progress.last_piece) = Instant::now();
         match &frame {
             None => self.is_complete = true,
             Some(Err(_)) => self.can_replay = false,

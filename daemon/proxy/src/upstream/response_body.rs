@@ -1,6 +1,7 @@
 //! The body of an upstream's response. At its end the connection is released; a failure or a long pause ends it with an error.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use tokio::time::{Instant, Sleep, sleep};
 use super::connections::UpstreamConnection;
 use super::error::describe;
 use super::http2::Http2Body;
-use super::request_body::ClientBlame;
+use super::request_body::UploadProgress;
 use super::server::ConnectionLease;
 use crate::body::{BodyError, ResponseBody, empty, whole};
 use crate::http1::BodyDecoder;
@@ -32,7 +33,7 @@ pin_project! {
         source: BodySource,
         // `None` after the end or an error.
         lease: Option<ConnectionLease>,
-        client_blame: Option<ClientBlame>,
+        upload: Option<Arc<UploadProgress>>,
         idle_timeout: Option<Duration>,
         is_waiting: bool,
         #[pin]
@@ -40,11 +41,11 @@ pin_project! {
     }
 }
 
-/// Gives the response its body. `idle_timeout` bounds the pause between two pieces, except in event streams.
+/// Gives the response its body. `idle_timeout` bounds the pause between two pieces in either direction, except in event streams.
 pub(super) fn attach_body(
     response: Response<BodySource>,
     mut lease: ConnectionLease,
-    client_blame: Option<ClientBlame>,
+    upload: Option<Arc<UploadProgress>>,
     idle_timeout: Duration,
 ) -> Response<ResponseBody> {
     let (head, source) = response.into_parts();
@@ -59,7 +60,7 @@ pub(super) fn attach_body(
     }
     let is_event_stream = head.headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream"));
     let idle_timeout = (!is_event_stream).then_some(idle_timeout);
-    let body = UpstreamBody { source, lease: Some(lease), client_blame, idle_timeout, is_waiting: false, timer: None };
+    let body = UpstreamBody { source, lease: Some(lease), upload, idle_timeout, is_waiting: false, timer: None };
     Response::from_parts(head, ResponseBody::new(body))
 }
 
@@ -114,14 +115,22 @@ impl Body for UpstreamBody {
                         None => this.timer.set(Some(sleep(idle_timeout))),
                     }
                 }
-                ready!(this.timer.as_pin_mut().expect("it was set above").poll(cx));
+                let mut timer = this.timer.as_pin_mut().expect("it was set above");
+                ready!(timer.as_mut().poll(cx));
+                // A server may have nothing to send while it receives.
+                while let Some(end) = this.upload.as_ref().map(|upload| upload.last_piece() + idle_timeout)
+                    && Instant::now() < end
+                {
+                    timer.as_mut().reset(end);
+                    ready!(timer.as_mut().poll(cx));
+                }
                 if let UpstreamConnection::Http2(connection) = lease.parts().0 {
                     connection.retire();
                 }
                 ("timed out reading the response body".to_owned(), BodyError::Silent)
             }
         };
-        if let Some(lease) = this.lease.take().filter(|_| !this.client_blame.as_ref().is_some_and(ClientBlame::is_set)) {
+        if let Some(lease) = this.lease.take().filter(|_| !this.upload.as_ref().is_some_and(|upload| upload.is_client_at_fault())) {
             lease.fail(&reason);
         }
         Poll::Ready(Some(Err(error)))

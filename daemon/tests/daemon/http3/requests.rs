@@ -64,6 +64,9 @@ async fn a_value_that_is_too_large_is_413_and_the_connection_stays_open() {
     let announced = client.begin("PUT", "/v1/kv/data/a", &[("content-length", &length)]).await;
     let mut announced = announced.unwrap();
     assert_eq!(timeout(TIMEOUT, announced.recv_response()).await.unwrap().unwrap().status(), 413, "before any of it is sent");
+    for _ in 0..4 {
+        announced.send_data(value.clone()).await.expect("Chromium shows no response after STOP_SENDING");
+    }
     assert_eq!(server.keys.value("a"), b"");
     assert_eq!(client.get("/v1/kv/data/a").await.status, 404);
 }

@@ -21,7 +21,7 @@ use crate::body::{RequestBody, ResponseBody, empty, whole};
 use crate::client_info::{ClientInfo, Interim, NoInterim, NotUpgraded, UpgradeEnd};
 use crate::front::refusal::FrontRefusal;
 use crate::front::session::ClientConnection;
-use crate::front::upload::TimedUpload;
+use crate::front::upload::{ResponseInFlight, TimedUpload};
 use crate::http1::{BodyWriter, Framing, HeadWriter, InvalidRequest, RequestHead, UploadPump, has_token, response_framing};
 use crate::upstream::Io;
 
@@ -30,13 +30,19 @@ pub(super) struct Exchange {
     /// `None` once it has completed.
     response: Option<BoxFuture<'static, Response<ResponseBody>>>,
     /// `None` if there is no body, or all of it came with the headers.
-    upload: Option<Box<UploadPump>>,
+    upload: Option<Box<StreamedUpload>>,
     interims: Arc<InterimQueue>,
     upgrade: Option<Box<UpgradeOffer>>,
     version: Version,
     is_head: bool,
     keep_alive: bool,
     accepts_trailers: bool,
+}
+
+struct StreamedUpload {
+    pump: UploadPump,
+    /// `None` once the response has been sent.
+    response: Option<ResponseInFlight>,
 }
 
 /// The protocol in a request's `Upgrade`, and where the connection goes after a 101.
@@ -108,7 +114,10 @@ impl Exchange {
             response = FrontRefusal::UnrequestedUpgrade.response();
         }
         if let Some(upload) = &mut self.upload {
-            self.keep_alive &= Box::pin(upload.settle(wire, response.status())).await;
+            self.keep_alive &= Box::pin(upload.pump.settle(wire, response.status())).await;
+            if let Some(response) = &upload.response {
+                response.begin();
+            }
         }
         let framing = self.write_head(&response, session, wire.parts().1.room());
         let mut writer = BodyWriter::new(response.into_body(), framing, self.accepts_trailers);
@@ -127,8 +136,9 @@ impl Exchange {
             return Ok(Some(if framing == Framing::UntilClose { LoopExit::Abort } else { LoopExit::Close }));
         }
         if let Some(upload) = &mut self.upload {
+            upload.response = None;
             let is_closing = !self.keep_alive && self.upgrade.is_none();
-            if !Box::pin(upload.finish(wire, is_closing, session.front.limits.body_idle)).await {
+            if !Box::pin(upload.pump.finish(wire, is_closing, session.front.limits.body_idle)).await {
                 return Ok(Some(LoopExit::Close));
             }
         }
@@ -140,7 +150,7 @@ impl Exchange {
 
     fn drive_upload<T: Transport>(&mut self, wire: &mut Wire<'_, T>, cx: &mut Context<'_>) {
         if let Some(upload) = &mut self.upload {
-            upload.drive(wire, cx);
+            upload.pump.drive(wire, cx);
         }
     }
 
@@ -201,13 +211,14 @@ impl Exchange {
 }
 
 /// The request's body, its pump if it streams, and how many bytes after the head it has consumed.
-fn request_body(head: &RequestHead<'_>, input: &[u8], session: &ClientConnection) -> (RequestBody, Option<Box<UploadPump>>, usize) {
+fn request_body(head: &RequestHead<'_>, input: &[u8], session: &ClientConnection) -> (RequestBody, Option<Box<StreamedUpload>>, usize) {
     match head.buffered_body(input) {
         Some([]) => (empty(), None, 0),
         Some(complete) => (whole(Bytes::copy_from_slice(complete)), None, complete.len()),
         None => {
             let (pump, body) = UploadPump::new(head);
-            (TimedUpload::new(body, session.front.limits.body_idle).boxed_unsync(), Some(Box::new(pump)), 0)
+            let (body, response) = TimedUpload::new(body, session.front.limits.body_idle);
+            (body.boxed_unsync(), Some(Box::new(StreamedUpload { pump, response: Some(response) })), 0)
         }
     }
 }

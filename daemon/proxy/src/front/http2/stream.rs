@@ -31,7 +31,7 @@ use crate::body::{RequestBody, ResponseBody, empty};
 use crate::client_info::{ClientInfo, NotUpgraded, UpgradeEnd};
 use crate::front::refusal::FrontRefusal;
 use crate::front::session::ClientConnection;
-use crate::front::upload::{TimedUpload, detect_empty_body};
+use crate::front::upload::{ResponseInFlight, TimedUpload, detect_empty_body};
 use crate::http1::InvalidRequest;
 use crate::message::starts_connection_auth;
 use crate::upstream::Io;
@@ -52,7 +52,8 @@ pub(super) async fn serve(session: Arc<ClientConnection>, request: Request<RecvS
     let working = session.activity.work();
     let is_head = *request.method() == Method::HEAD;
     let reply = Arc::new(Http2Reply::new(respond));
-    let mut converted = convert_request(&session, request, &reply);
+    let mut in_flight = None;
+    let mut converted = convert_request(&session, request, &reply, &mut in_flight);
     if let Ok((request, _)) = &mut converted
         && !request.body().is_end_stream()
         && let Err(refusal) = Box::pin(detect_empty_body(request)).await
@@ -75,6 +76,9 @@ pub(super) async fn serve(session: Arc<ClientConnection>, request: Request<RecvS
             (refusal.response(), None)
         }
     };
+    if let Some(in_flight) = &in_flight {
+        in_flight.begin();
+    }
     let sent = match (response.status(), change) {
         (StatusCode::SWITCHING_PROTOCOLS, Some(change)) => begin_tunnel(&session, &reply, response, change, working),
         (StatusCode::SWITCHING_PROTOCOLS, None) => send(&session, &reply, FrontRefusal::UnrequestedUpgrade.response(), is_head).await,
@@ -85,11 +89,12 @@ pub(super) async fn serve(session: Arc<ClientConnection>, request: Request<RecvS
     }
 }
 
-/// Checks a request and converts it to its HTTP/1.1 equivalent.
+/// Checks a request and converts it to its HTTP/1.1 equivalent. Sets `in_flight` if it has a body.
 fn convert_request(
     session: &ClientConnection,
     request: Request<RecvStream>,
     reply: &Arc<Http2Reply>,
+    in_flight: &mut Option<ResponseInFlight>,
 ) -> Result<(Request<RequestBody>, Option<ProtocolChange>), FrontRefusal> {
     let (parts, receiver) = request.into_parts();
     let mut request = Request::from_parts(parts, ());
@@ -104,7 +109,9 @@ fn convert_request(
             empty()
         } else {
             let received = ReceivedBody::new(receiver, request.headers(), reply);
-            TimedUpload::new(DiscardRest::of(received), session.front.limits.body_idle).boxed_unsync()
+            let (upload, response) = TimedUpload::new(DiscardRest::of(received), session.front.limits.body_idle);
+            *in_flight = Some(response);
+            upload.boxed_unsync()
         };
         return Ok((request.map(|()| upload), None));
     }

@@ -226,3 +226,15 @@ async fn a_request_whose_end_arrives_after_its_headers_has_no_body_and_ntlm_mark
     sender.send_data(Bytes::new(), true).expect("open");
     assert_eq!(read_http2(response).await.text(), "auth=true empty=true");
 }
+
+#[tokio::test]
+async fn a_client_may_stay_silent_while_it_receives_a_stream() {
+    let limits = FrontLimits { body_idle: Duration::from_millis(50), ..FrontLimits::default() };
+    let (listener, _stub) = start_with(ProxyListenerOptions { limits, ..options() });
+    let mut client = connect_http2(&listener).await;
+    let (response, mut sender) =
+        client.send_request(request("/echo").method(Method::POST).body(()).expect("a request"), false).expect("open");
+    tokio::time::sleep(Duration::from_millis(400)).await;
+    sender.send_data(Bytes::from_static(b"late"), true).expect("open");
+    assert_eq!(read_http2(response).await.text(), "late");
+}

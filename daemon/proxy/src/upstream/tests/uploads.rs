@@ -102,3 +102,16 @@ async fn an_origin_that_gives_up_on_a_stalled_upload_stays_healthy() {
     }
     assert!(pool.health()[0].is_up);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_response_may_pause_while_its_upload_goes_on() {
+    let (pool, _origin) = early_origin("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n", count_rest);
+    let pieces = stream::iter(0..10).then(async |_| {
+        sleep(Duration::from_secs(50)).await;
+        Ok::<_, BodyError>(Frame::data(bytes::Bytes::from_static(b"x")))
+    });
+    let began = Instant::now();
+    let fetched = send(&pool, post("/", "").map(|_| StreamBody::new(pieces.chain(stream::pending())).boxed_unsync())).await.unwrap();
+    assert_eq!(fetched.response.into_body().collect().await.unwrap_err(), BodyError::Silent);
+    assert_eq!(began.elapsed().as_secs(), 500 + 60);
+}
