@@ -85,7 +85,7 @@ pub enum PlantedBug {
     WarmingNotAdmitted,
     /// `Cache-Status` says `stored` for a response that a full cache does not admit.
     RefusalReportedAsStored,
-    /// I8: a deny list that has not been read counts as empty.
+    /// I8: a new deny list is read with the next heartbeat, and counts as empty until then.
     UnreadDenyListIsEmpty,
 }
 

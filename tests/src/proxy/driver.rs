@@ -14,7 +14,7 @@ use super::content::Content;
 use super::message::{FETCH_ID, Request, RequestHead, ResponseHead};
 use super::origin::{Fetch, Moment, Origin};
 use super::resource::{Resource, State};
-use super::setup::{HOST, SHOP_HOST, STAFF, Section, Topology};
+use super::setup::{DENIED, DENY_LIST, HOST, Revision, SHOP_HOST, STAFF, Section, Topology};
 use super::workload::{Action, Call, Profile, Script, Step, Workload};
 use super::{Form, Setup};
 
@@ -24,7 +24,9 @@ pub(super) trait Deployment {
     async fn exchange(&self, request: Request, pace: Pace, silence_max: Duration) -> Response;
 
     /// Applies the cluster file of the set-up through the first daemon.
-    async fn apply(&self, is_shop_closed: bool);
+    async fn apply(&self, revision: Revision);
+    /// Sends JSON to the client API of a daemon, which has to accept it.
+    async fn post(&self, daemon: usize, path: String, body: String);
 
     /// The output of `isochrone why`.
     async fn why(&self, daemon: usize, url: String) -> String;
@@ -125,7 +127,7 @@ fn read_timeout(setup: &Setup, resource: &Resource) -> Duration {
         (Form::Simulated, _) => Duration::from_secs(12),
         (Form::Sockets, _) => crate::process::SOON,
     };
-    allowance + resource.delay * 3
+    allowance + (resource.delay + resource.poll_time.unwrap_or_default()) * 3
 }
 
 struct Driver<'a, D> {
@@ -133,7 +135,7 @@ struct Driver<'a, D> {
     setup: &'a Setup,
     origin: &'a Origin,
     next_id: Cell<usize>,
-    is_shop_closed: Cell<bool>,
+    revision: Cell<Revision>,
     has_restarted: Cell<bool>,
     /// By resource and client.
     copies: RefCell<BTreeMap<(usize, usize), CachedCopy>>,
@@ -146,7 +148,7 @@ pub(super) async fn drive(deployment: &impl Deployment, workload: &Workload, ori
         setup: &workload.setup,
         origin,
         next_id: Cell::new(0),
-        is_shop_closed: Cell::new(false),
+        revision: Cell::default(),
         has_restarted: Cell::new(false),
         copies: RefCell::default(),
         history: RefCell::default(),
@@ -156,10 +158,15 @@ pub(super) async fn drive(deployment: &impl Deployment, workload: &Workload, ori
     if !workload.slow_downloads.is_empty() {
         driver.pause_all(&workload.slow_downloads).await;
     }
+    if let Some(script) = &workload.last_script {
+        driver.play(script).await;
+    }
     if deployment.restart().await {
         driver.has_restarted.set(true);
-        join_all(workload.scripts.iter().flat_map(|script| [0, 1].map(|client| driver.call(script, client, &Action::Get, Pace::Continue))))
-            .await;
+        // Forms get only POST.
+        let is_read = |script: &&Script| origin.resources[script.resource].section != Section::Secure;
+        let scripts = workload.last_script.iter().chain(&workload.scripts).filter(is_read);
+        join_all(scripts.flat_map(|script| [0, 1].map(|client| driver.call(script, client, &Action::Get, Pace::Continue)))).await;
     }
     let mut history = driver.history.into_inner();
     history.exchanges.sort_by_key(|exchange| exchange.request.id);
@@ -191,12 +198,21 @@ impl<D: Deployment> Driver<'_, D> {
                     let output = self.deployment.why(client.daemon, format!("{scheme}://{host}{}", client.target(resource))).await;
                     self.history.borrow_mut().diagnoses.push(output);
                 }
-                Step::CloseShop => {
-                    self.deployment.apply(true).await;
-                    self.is_shop_closed.set(true);
+                Step::CloseShop => self.apply(Revision { is_shop_closed: true, ..self.revision.get() }).await,
+                Step::AddDenyList => {
+                    // At each daemon, so that the checks need not allow for replication.
+                    for daemon in 0..self.setup.daemons() {
+                        self.deployment.post(daemon, format!("/v1/sets/{DENY_LIST}"), format!(r#"{{"add": ["{DENIED}"]}}"#)).await;
+                    }
+                    self.apply(Revision { has_deny_list: true, ..self.revision.get() }).await;
                 }
             }
         }
+    }
+
+    async fn apply(&self, revision: Revision) {
+        self.deployment.apply(revision).await;
+        self.revision.set(revision);
     }
 
     /// Starts the downloads one after the other, pauses each, and measures what the proxy holds for them.
@@ -256,9 +272,10 @@ impl<D: Deployment> Driver<'_, D> {
             }
         }
         let is_forbidden = match resource.section {
+            _ if client.profile.address == DENIED => self.revision.get().has_deny_list,
             Section::Staff => client.profile.address != STAFF,
             Section::Special => true,
-            Section::Shop => self.is_shop_closed.get() || !request.head.target.starts_with(Section::Shop.prefix()),
+            Section::Shop => self.revision.get().is_shop_closed || !request.head.target.starts_with(Section::Shop.prefix()),
             _ => false,
         };
         let (began, state) = (self.origin.now(), self.origin.state(resource.id));

@@ -9,13 +9,14 @@
 //!   driver ──> simulated | sockets ──> the proxy ──> origin
 //!                │                                     │
 //!            exchanges ───────> checks <─────────── fetches
-//!                                 └──> violations of I1 to I7
+//!                                 └──> violations of I1 to I8
 //! ```
 //!
 //! The proxy is a black box. The checks use the origin's log, the clients' responses and the manual's description of the settings. A response
 //! may be shared only where the origin or the configuration explicitly allows it.
 
 pub mod access;
+mod applications;
 mod checks;
 mod client;
 mod content;
@@ -35,7 +36,7 @@ use std::fmt;
 
 pub use setup::{Setup, Topology};
 
-/// An invariant of the proxy. The numbers are the rule ids I1 to I7 in `docs/rules.md`.
+/// An invariant of the proxy. The numbers are the rule ids I1 to I8 in `docs/rules.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Invariant {
     /// I1: a client never gets what was made for another.
@@ -52,6 +53,8 @@ pub enum Invariant {
     BoundedMemory,
     /// I7: a cluster behaves like one daemon.
     OneDaemon,
+    /// I8: a client that must be refused is refused.
+    AccessControl,
 }
 
 impl fmt::Display for Invariant {

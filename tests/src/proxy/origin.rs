@@ -116,8 +116,16 @@ impl Origin {
             while let Some(bytes) = body.next(&mut io).await? {
                 upload.extend_from_slice(&bytes);
             }
+            if method == "OPTIONS" {
+                io.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await?;
+                continue;
+            }
             let fetch = self.handle(RequestHead { method, target, headers }, upload, upstream, login.clone())?;
             login = fetch.request.headers.get("Authorization").filter(|value| value.starts_with("NTLM")).map(str::to_owned).or(login);
+            if let Some(time) = self.resources[fetch.resource].poll_time_of(&fetch.request) {
+                tokio::time::sleep(time).await;
+                return io.shutdown().await;
+            }
             if fetch.state.condition == Condition::Restarting || !self.send(&fetch, &mut io).await? {
                 return io.shutdown().await;
             }

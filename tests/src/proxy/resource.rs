@@ -100,6 +100,8 @@ pub(super) enum SetCookie {
     Always,
     /// Only a 304 renews the session.
     OnNotModified,
+    /// Always, with a name that browsers accept only with `Path=/`.
+    WithHostPrefix,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -168,6 +170,8 @@ pub(super) struct Resource {
     pub(super) sends_early_hints: bool,
     /// The time until the response headers.
     pub(super) delay: Duration,
+    /// A long poll: alice's requests wait for this long, and then lose their connection.
+    pub(super) poll_time: Option<Duration>,
 }
 
 /// A response of the origin.
@@ -208,6 +212,7 @@ impl Resource {
             folds_a_header: false,
             sends_early_hints: false,
             delay: Duration::ZERO,
+            poll_time: None,
         }
     }
 
@@ -281,6 +286,7 @@ impl Resource {
             },
             folds_a_header: rng.random_bool(0.05),
             sends_early_hints: rng.random_bool(0.1),
+            poll_time: None,
             delay: Duration::from_millis(if !is_real && rng.random_bool(0.03) { 6_000 } else { pick(rng, &[0, 0, 20, 150]) }),
         }
     }
@@ -310,7 +316,7 @@ impl Resource {
 
     /// The id of the resource that a path names.
     pub(super) fn id_in(path: &str) -> Option<usize> {
-        path.split('/').find_map(|segment| segment.strip_prefix('r')?.parse().ok())
+        path.replace("%2f", "/").split('/').find_map(|segment| segment.strip_prefix('r')?.parse().ok())
     }
 
     /// The `Location` of its redirect. Behind the rewrite rule, removing the prefix would leave two slashes.
@@ -318,7 +324,12 @@ impl Resource {
         if request.target.starts_with("/beta/") { "/beta//elsewhere.test/" } else { "/moved/café?from=a%2cb" }
     }
 
-    fn user<'a>(&self, request: &'a RequestHead) -> Option<&'a str> {
+    /// For how long this request is held as a long poll.
+    pub(super) fn poll_time_of(&self, request: &RequestHead) -> Option<Duration> {
+        if self.user(request) == Some("alice") { self.poll_time } else { None }
+    }
+
+    pub(super) fn user<'a>(&self, request: &'a RequestHead) -> Option<&'a str> {
         let secret = match self.login {
             Login::Cookie(name) => request.headers.cookie(name),
             Login::Header(name) => request.headers.get(name),
@@ -346,6 +357,7 @@ impl Resource {
             _ if !request.is_read() => {
                 Some(if request.headers.get("If-Match").is_some_and(|tag| !is_strong_match(tag, &etag)) { 412 } else { 204 })
             }
+            _ if self.poll_time_of(request).is_some() => Some(503),
             Condition::Unavailable | Condition::Restarting => Some(503),
             Condition::Withdrawn(status) => Some(status),
             Condition::Healthy | Condition::Dying => state.is_ticket_used.then_some(410),
@@ -369,6 +381,11 @@ impl Resource {
         }
         if self.set_cookie == SetCookie::Always || (self.set_cookie == SetCookie::OnNotModified && reply.status == 304) {
             reply.headers.add("Set-Cookie", format!("visit={}", request.headers.get(REQUEST_ID).unwrap_or_default()));
+        }
+        if self.set_cookie == SetCookie::WithHostPrefix {
+            reply
+                .headers
+                .add("Set-Cookie", format!("__Host-visit={}; Path=/; Secure", request.headers.get(REQUEST_ID).unwrap_or_default()));
         }
         Reply { content: Some(content), ..reply }
     }

@@ -17,8 +17,18 @@ const STAFF_NETWORK: &str = "127.0.1.0/24";
 pub(super) const STAFF: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 5);
 /// It is inside the staff network, so a client that is mistaken for it gains rights.
 pub(super) const LOAD_BALANCER: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 2);
+/// The only member of the set [`DENY_LIST`].
+pub(super) const DENIED: Ipv4Addr = Ipv4Addr::new(127, 0, 9, 66);
+pub(super) const DENY_LIST: &str = "data/blocked";
 /// A query parameter that most presets drop.
 pub(super) const CAMPAIGN: &str = "utm_source=mail";
+
+/// What the operator has changed in the cluster file since the start.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Revision {
+    pub(super) is_shop_closed: bool,
+    pub(super) has_deny_list: bool,
+}
 
 /// How many daemons there are, and where.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -109,6 +119,12 @@ pub(super) enum Section {
     Special,
     /// The second site, which has `strip_prefix`.
     Shop,
+    /// A rule redirects to HTTPS.
+    Secure,
+    /// Its scripts are open and uncached, and the folders beside them are closed.
+    Scripts,
+    /// An uncached application behind `strip_prefix`.
+    Mounted,
 }
 
 impl Section {
@@ -122,6 +138,9 @@ impl Section {
             Self::Staff => "/staff",
             Self::Special => "/wiki/Special:Users",
             Self::Shop => "/shop",
+            Self::Secure => "/secure",
+            Self::Scripts => "/scripts",
+            Self::Mounted => "/mounted",
         }
     }
 }
@@ -199,17 +218,19 @@ impl Setup {
         self.preset.strips_set_cookie
     }
 
-    pub(super) fn cluster_file(&self, upstreams: &[SocketAddr], is_shop_closed: bool) -> String {
+    pub(super) fn cluster_file(&self, upstreams: &[SocketAddr], revision: Revision) -> String {
         let upstreams: Vec<String> = upstreams.iter().map(|address| format!("http://{address}")).collect();
         let (profile, shield) = (if self.is_safe { "safe" } else { "rfc9111" }, self.topology == Topology::Shield);
         let preset = self.preset.name.map(|name| format!("preset = {name:?}")).unwrap_or_default();
         // Magento assembles all HTML. The checks compare validators and ranges with the origin's, and an assembled page has neither.
         let esi = if self.preset.name == Some("magento") { "esi = \"on\"" } else { "" };
         let both = format!("upstreams = {upstreams:?}\nprofile = {profile:?}\nshield = {shield}\n{preset}\n{esi}");
-        let closed = if is_shop_closed { "[[origin.rule]]\nmatch = { path = \"/shop/*\" }\nrespond = 403" } else { "" };
+        let deny = if revision.has_deny_list { format!("deny = \"kv:{DENY_LIST}\"") } else { String::new() };
+        let closed = if revision.is_shop_closed { "[[origin.rule]]\nmatch = { path = \"/shop/*\" }\nrespond = 403" } else { "" };
         format!(
             r#"[[origin]]
 hosts = ["{HOST}"]
+{deny}
 purge = {{ clients = ["{STAFF_NETWORK}"] }}
 {both}
 [[origin.rule]]
@@ -237,6 +258,20 @@ request = {{ set = {{ X-Release = "beta" }} }}
 match = {{ path = "/trial/*", client = "{STAFF_NETWORK}" }}
 request = {{ set = {{ X-Release = "beta" }} }}
 
+[[origin.rule]]
+match = {{ path = "/secure/*" }}
+redirect = "https://{{host}}{{path}}"
+[[origin.rule]]
+match = {{ path = "re:^/scripts/[^/]+/[^/]+/[^/]+[.]cgi$" }}
+cache = "off"
+[[origin.rule]]
+match = {{ path = "re:^/scripts/[^/]+/[^/]+/[^/]+/" }}
+respond = 403
+[[origin.rule]]
+match = {{ path = "/mounted/*" }}
+strip_prefix = "/mounted"
+cache = "off"
+
 [[origin]]
 hosts = ["{SHOP_HOST}"]
 strip_prefix = "/shop"
@@ -250,7 +285,7 @@ purge = {{ clients = ["{STAFF_NETWORK}"] }}
     /// Whether the configuration keeps this request away from the cache.
     pub(super) fn bypasses(&self, section: Section, request: &RequestHead) -> bool {
         !request.is_read()
-            || matches!(section, Section::Live | Section::Staff)
+            || matches!(section, Section::Live | Section::Staff | Section::Scripts | Section::Mounted)
             || (self.preset.session == Session::Bypasses && request.headers.cookie(self.preset.session_cookie).is_some())
             || (self.preset.cookies == OtherCookies::Bypass && !application_cookies(request).is_empty())
             || (self.is_safe && request.headers.has("Authorization"))
@@ -264,7 +299,7 @@ purge = {{ clients = ["{STAFF_NETWORK}"] }}
         match section {
             Section::Trial if request.headers.cookie("beta").is_some() => forwarded.target.insert_str(0, "/beta"),
             Section::Trial if request.headers.has("X-Beta") || client == STAFF => forwarded.headers.set("X-Release", "beta"),
-            Section::Shop => forwarded.target = request.target.trim_start_matches(section.prefix()).to_owned(),
+            Section::Shop | Section::Mounted => forwarded.target = request.target.trim_start_matches(section.prefix()).to_owned(),
             _ => {}
         }
         if self.bypasses(section, request) {

@@ -34,8 +34,9 @@ use super::driver::{Deployment, History, drive};
 use super::http1::read_head;
 use super::message::{Protocol, Request, ResponseHead, Upload};
 use super::origin::Origin;
-use super::setup::{LOAD_BALANCER, Setup, Topology};
+use super::setup::{LOAD_BALANCER, Revision, Setup, Topology};
 use super::workload::Workload;
+use crate::clients::calls;
 use crate::cluster;
 use crate::run::Plan;
 use crate::shared::Shared;
@@ -80,7 +81,7 @@ pub(super) fn run(seed: u64, workload: Workload) -> History {
     set_links(&sim, &shared.shape);
     let (finish, mut history) = oneshot::channel();
     sim.client("clients", async move {
-        let daemons = SimulatedDaemons { hosts, setup };
+        let daemons = SimulatedDaemons { hosts, setup, shared };
         daemons.start().await;
         finish.send(Box::pin(drive(&daemons, &workload, &origin)).await).map_err(|_| "the history has no receiver".into())
     });
@@ -146,6 +147,7 @@ impl Net for OriginNet {
 
 struct SimulatedDaemons {
     hosts: Vec<mpsc::UnboundedSender<Job>>,
+    shared: Arc<Shared>,
     setup: Setup,
 }
 
@@ -168,7 +170,7 @@ impl SimulatedDaemons {
 
     async fn start(&self) {
         self.wait_for_all(|node, _, daemons| node.is_ready() && node.status().members.len() == daemons).await;
-        self.apply(false).await;
+        self.apply(Revision::default()).await;
         self.wait_for_all(|_, proxy, _| !proxy.is_isolated() && !proxy.upstream_health().is_empty()).await;
         if self.hosts.len() > 1 {
             // The proxies find each other by their heartbeats.
@@ -182,11 +184,18 @@ impl Deployment for SimulatedDaemons {
         self.at(request.daemon, async move |_, proxy| Response::read(send(&proxy, &request), pace, silence_max).await).await
     }
 
-    async fn apply(&self, is_shop_closed: bool) {
+    async fn apply(&self, revision: Revision) {
         let upstream = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let upstreams: Vec<_> = (FIRST_PORT..).take(self.setup.upstreams).map(upstream).collect();
-        let request = ApplyRequest { text: self.setup.cluster_file(&upstreams, is_shop_closed), dry_run: false, expected_revision: None };
+        let request = ApplyRequest { text: self.setup.cluster_file(&upstreams, revision), dry_run: false, expected_revision: None };
         self.at(0, async |node, _| node.apply(request).await).await.expect("the generated cluster file is valid");
+    }
+
+    async fn post(&self, daemon: usize, path: String, body: String) {
+        let shared = Arc::clone(&self.shared);
+        let call = calls::request(http::Method::POST, &path, &[("content-type", "application/json".to_owned())], body.into());
+        let response = self.at(daemon, async move |node, _| calls::send(&cluster::api_of(&shared.world, daemon, &node), call).await).await;
+        assert_eq!(response.status, StatusCode::OK, "POST {path}");
     }
 
     async fn why(&self, daemon: usize, url: String) -> String {

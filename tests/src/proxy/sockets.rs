@@ -16,7 +16,7 @@ use super::driver::{Deployment, History, drive};
 use super::message::Request;
 use super::origin::Origin;
 use super::protocols::Connector;
-use super::setup::{HOST, LOAD_BALANCER, SHOP_HOST, Setup, Topology};
+use super::setup::{HOST, LOAD_BALANCER, Revision, SHOP_HOST, Setup, Topology};
 use super::workload::Workload;
 use crate::clients::request_queue::Attempt;
 use crate::process::{Authority, Daemon, SOON, Spec, ask, binary, free_address, now, until};
@@ -32,7 +32,7 @@ pub(super) fn run(workload: &Workload) -> History {
             tokio::spawn(accept(listener, Arc::clone(&origin), upstream));
         }
         let daemons = Processes::start(&workload.setup, upstreams);
-        daemons.apply(false).await;
+        daemons.apply(Revision::default()).await;
         daemons.wait_for_sites();
         Box::pin(drive(&daemons, workload, &origin)).await
     })
@@ -135,13 +135,19 @@ impl Deployment for Processes {
         Response::read(self.connector.send(if request.is_tls { tls } else { plain }, &request), pace, silence_max).await
     }
 
-    async fn apply(&self, is_shop_closed: bool) {
+    async fn apply(&self, revision: Revision) {
         let file = self.daemons.borrow()[0].dir.path().join("cluster.toml");
-        fs::write(&file, self.setup.cluster_file(&self.upstreams, is_shop_closed)).expect("the directory is writable");
+        fs::write(&file, self.setup.cluster_file(&self.upstreams, revision)).expect("the directory is writable");
         let mut command = tokio::process::Command::new(binary());
         command.arg("apply").arg(file).args(["--yes", "--admin-url", &format!("http://{}", self.addresses[0].admin)]);
         let output = command.stdin(Stdio::null()).output().await.expect("the binary runs");
         assert!(output.status.success(), "apply failed: {}", String::from_utf8_lossy(&output.stderr));
+    }
+
+    async fn post(&self, daemon: usize, path: String, body: String) {
+        let address = self.daemons.borrow()[daemon].http;
+        let attempt = ask(address, "POST", &path, &[("content-type", "application/json".to_owned())], body.as_bytes(), SOON);
+        assert!(matches!(attempt, Attempt::Answered(response) if response.status == 200), "POST {path}");
     }
 
     async fn why(&self, daemon: usize, url: String) -> String {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use super::applications::Applications;
 use super::message::Protocol;
 use super::resource::{Caching, Condition, Framing, Kind, Login, Resource, SHORT_LIFETIME, pick};
 use super::setup::{CAMPAIGN, STAFF, Section, Setup, Topology};
@@ -81,6 +82,8 @@ pub(super) enum Step {
     Diagnose(usize),
     /// An operator applies a cluster file that closes the second site.
     CloseShop,
+    /// An operator fills a set, and applies a cluster file in which the first site denies its members.
+    AddDenyList,
 }
 
 /// What happens to one resource. The scripts of a run are concurrent.
@@ -98,6 +101,8 @@ pub(super) struct Workload {
     pub(super) scripts: Vec<Script>,
     /// Downloads that all pause at once after the scripts. Together they are several times the memory budget.
     pub(super) slow_downloads: Vec<Script>,
+    /// It runs alone, after all those.
+    pub(super) last_script: Option<Script>,
 }
 
 impl Workload {
@@ -133,13 +138,17 @@ impl Workload {
             resources.push(Resource::generate_api(id, &setup, rng));
             scripts.push(Generator { setup: &setup, resource: &resources[id], rng }.api_script());
         }
+        let mut applications = Applications { setup: &setup, resources: &mut resources, rng };
+        scripts.extend(applications.scripts());
+        let mut last_script = Some(applications.deny_list());
         if let Some(only) = plan.only {
+            last_script.take_if(|script| script.resource != only);
             scripts.retain(|script| script.resource == only);
             if slow_downloads.iter().all(|script| script.resource != only) {
                 slow_downloads.clear();
             }
         }
-        Self { setup, resources, scripts, slow_downloads }
+        Self { setup, resources, scripts, slow_downloads, last_script }
     }
 }
 
@@ -149,14 +158,14 @@ const EXPIRY: Step = Step::Wait(SHORT_LIFETIME.saturating_add(Duration::from_mil
 /// Long enough for a background refresh to finish.
 const MOMENT: Step = Step::Wait(Duration::from_millis(1_200));
 
-fn send(client: usize, action: Action) -> Step {
+pub(super) fn send(client: usize, action: Action) -> Step {
     Step::Send(vec![(client, action)])
 }
 
-struct Generator<'a> {
-    setup: &'a Setup,
-    resource: &'a Resource,
-    rng: &'a mut StdRng,
+pub(super) struct Generator<'a> {
+    pub(super) setup: &'a Setup,
+    pub(super) resource: &'a Resource,
+    pub(super) rng: &'a mut StdRng,
 }
 
 impl Generator<'_> {
@@ -184,7 +193,7 @@ impl Generator<'_> {
         Script { resource: self.resource.id, clients, steps }
     }
 
-    fn client(&mut self) -> Client {
+    pub(super) fn client(&mut self) -> Client {
         let profile = Profile {
             address: Ipv4Addr::new(127, 0, 9, 1),
             user: pick(self.rng, &[None, Some("alice")]),
@@ -279,7 +288,7 @@ impl Generator<'_> {
         (self.anyone(), action)
     }
 
-    fn everyone_gets() -> Step {
+    pub(super) fn everyone_gets() -> Step {
         Step::Send((0..CLIENTS).map(|client| (client, Action::Get)).collect())
     }
 

@@ -80,6 +80,35 @@ fn i3_lost_compression_and_a_dropped_download_are_caught() {
 }
 
 #[test]
+fn i3_changed_urls_cookies_and_methods_are_caught() {
+    catches(PlantedBug::TemplateTrimsTarget, Invariant::Transparency, 0, 54);
+    catches(PlantedBug::HostCookieMapped, Invariant::Transparency, 0, 55);
+    catches(PlantedBug::PersonalHeadConverted, Invariant::Transparency, 0, 58);
+}
+
+#[test]
+fn i3_guards_that_protect_nothing_are_caught() {
+    catches(PlantedBug::EncodedSlashRefused, Invariant::Transparency, 0, 56);
+    catches(PlantedBug::AnyFileTakenForFolder, Invariant::Transparency, 0, 57);
+}
+
+#[test]
+fn h2_an_error_that_ends_collapsing_is_caught() {
+    catches(PlantedBug::ErrorEndsCollapsing, Invariant::Transparency, 0, 59);
+}
+
+#[test]
+fn i5_a_user_who_depends_on_anothers_long_poll_is_caught() {
+    catches(PlantedBug::FailureInherited, Invariant::Independence, 0, 60);
+    catches(PlantedBug::UserWaitsForAnother, Invariant::Independence, 0, 61);
+}
+
+#[test]
+fn i8_a_deny_list_that_starts_empty_is_caught() {
+    catches(PlantedBug::UnreadDenyListIsEmpty, Invariant::AccessControl, 0, 62);
+}
+
+#[test]
 fn i4_a_misplaced_range_is_caught() {
     catches(PlantedBug::SliceOffsetIgnored, Invariant::WholeBodies, 6, 41);
 }

@@ -65,6 +65,7 @@ impl DenyLists {
             let members = cluster.peers.read_set(&name).await;
             (name, members)
         };
+        let first_pause = if PlantedBug::UnreadDenyListIsEmpty.is_planted() { cluster.options.heartbeat } else { Duration::ZERO };
         let mut reads = FuturesUnordered::new();
         let mut followed = BTreeSet::new();
         let mut named: BTreeSet<String> = BTreeSet::new();
@@ -73,7 +74,7 @@ impl DenyLists {
                 biased;
                 () = self.sites_changed.notified() => {
                     named = table.load().origins().iter().flat_map(|origin| origin.site.deny_sets.clone()).collect();
-                    reads.extend(named.difference(&followed).map(|name| read(name.clone(), Duration::ZERO)));
+                    reads.extend(named.difference(&followed).map(|name| read(name.clone(), first_pause)));
                     followed.extend(named.iter().cloned());
                 }
                 Some((name, members)) = reads.next() => {

@@ -1,6 +1,7 @@
 //! The oracle: compares each exchange with what the origin would have sent that client directly.
 
 mod bodies;
+mod collapsing;
 mod reuse;
 mod sharing;
 mod transparency;
@@ -12,7 +13,7 @@ use super::driver::{Exchange, History, PausedDownloads};
 use super::message::Upload;
 use super::origin::{Fetch, Moment};
 use super::resource::{Caching, Reply, Resource, SECRET};
-use super::setup::{Setup, Topology};
+use super::setup::{Section, Setup, Topology};
 use super::workload::Action;
 use super::{Form, Invariant, Violation};
 
@@ -83,6 +84,12 @@ impl Case<'_> {
         if self.exchange.request.upload == Upload::Broken {
             return require(response.status < 500, Invariant::Independence, || "a broken upload is blamed on the origin".to_owned());
         }
+        if self.resource.section == Section::Secure && !self.exchange.profile.is_https {
+            return self.check_https_redirect();
+        }
+        self.check_long_poll()?;
+        self.check_head()?;
+        self.check_collapsing()?;
         self.check_upstream_identity()?;
         self.check_header_sharing()?;
         self.check_status()?;

@@ -7,7 +7,7 @@ use crate::proxy::content::{Audience, Content};
 use crate::proxy::driver::Exchange;
 use crate::proxy::origin::Fetch;
 use crate::proxy::resource::{Caching, Condition, Login};
-use crate::proxy::setup::Section;
+use crate::proxy::setup::{DENIED, Section};
 use crate::proxy::workload::Action;
 
 impl Case<'_> {
@@ -16,7 +16,13 @@ impl Case<'_> {
         // A client that breaks its upload may lose the response.
         let is_refused = (400..500).contains(&status) || (status == 0 && self.exchange.action == Action::BrokenPost);
         let is_closed_by_apply = self.resource.section == Section::Shop && self.exchange.request.head.target.starts_with("/shop");
-        let invariant = if is_closed_by_apply { Invariant::Independence } else { Isolation };
+        let invariant = if self.exchange.profile.address == DENIED {
+            Invariant::AccessControl
+        } else if is_closed_by_apply {
+            Invariant::Independence
+        } else {
+            Isolation
+        };
         require(is_refused && self.own_fetches().next().is_none(), invariant, || {
             "the rules forbid this request, but it was served".to_owned()
         })
@@ -45,7 +51,8 @@ impl Case<'_> {
             let shared = self.may_share(source);
             shared.map_err(|(invariant, why)| (invariant, format!("it got the headers of fetch {}, {why}", source.id)))?;
         }
-        for cookie in headers.all("Set-Cookie").filter(|cookie| *cookie != format!("visit={}", self.exchange.request.id)) {
+        let own = format!("visit={}", self.exchange.request.id);
+        for cookie in headers.all("Set-Cookie").filter(|cookie| cookie.trim_start_matches("__Host-").split(';').next() != Some(&own)) {
             let mut setters = self.fetches.iter().filter(|fetch| fetch.reply.headers.get("Set-Cookie") == Some(cookie));
             let is_shared = !self.setup.strips_set_cookie() && setters.any(|fetch| self.may_share(fetch).is_ok());
             require(is_shared, Isolation, || format!("it got another client's cookie {cookie}"))?;
@@ -154,8 +161,14 @@ impl Case<'_> {
     /// A refresh that finds the page withdrawn ends its stale window.
     pub(super) fn check_withdrawal(&self) -> Checked {
         let Condition::Withdrawn(status) = self.exchange.states[0].condition else { return Ok(()) };
+        // A miss that skips the home refreshes nothing, and the home's entry stays fresh.
+        let leaves_fresh_entry = |cause: &Exchange| {
+            let is_miss = cause.response.headers.get("Cache-Status").is_some_and(|status| status.contains("fwd=uri-miss"));
+            let is_older = self.source().is_some_and(|source| source.arrived < cause.ended);
+            is_miss && is_older && self.resource.caching == Caching::Long
+        };
         let is_refresh = |fetch: &&&Fetch| {
-            let mut causes = self.earlier().filter(|other| fetch.is_for(other));
+            let mut causes = self.earlier().filter(|other| fetch.is_for(other) && !leaves_fresh_entry(other));
             fetch.reply.status == status && self.has_settled(fetch.arrived) && causes.any(|cause| self.is_same_request_as(cause))
         };
         let refresh = self.fetches.iter().find(is_refresh).filter(|_| self.exchange.response.status != status);

@@ -39,6 +39,13 @@ impl Case<'_> {
         require(count <= 1 + retries || may_be_sliced || has_failed, self.transparency(), || format!("it caused {count} upstream requests"))
     }
 
+    pub(super) fn check_https_redirect(&self) -> Checked {
+        let Exchange { request, response, .. } = self.exchange;
+        let expected = format!("https://{}{}", request.host(), request.head.target);
+        let is_exact = response.status == 308 && response.headers.get("Location") == Some(&expected);
+        require(is_exact, Transparency, || format!("it was not redirected to {expected} with its method"))
+    }
+
     pub(super) fn check_headers(&self) -> Checked {
         let Exchange { request, response, direct, ending, wire_bytes, .. } = self.exchange;
         let (headers, status) = (&response.headers, response.status);
@@ -78,7 +85,9 @@ impl Case<'_> {
         let Some(fetch) = self.source().filter(|fetch| fetch.is_for(self.exchange) && !fetch.has_failed()) else { return Ok(()) };
         let may_be_stripped = self.setup.strips_set_cookie() && !self.is_private(&fetch.reply) && !self.bypasses(self.exchange);
         let cookie = fetch.reply.headers.get("Set-Cookie").filter(|_| !may_be_stripped);
-        require(cookie.is_none() || cookie == response.headers.get("Set-Cookie"), self.transparency(), || "it lost its cookie".to_owned())?;
+        require(cookie.is_none() || cookie == response.headers.get("Set-Cookie"), self.transparency(), || {
+            "its cookie was lost or changed".to_owned()
+        })?;
         let has_hints = self.resource.sends_early_hints && fetch.reply.status == 200;
         require(!has_hints || response.early_hints != Some(0), self.transparency(), || "it lost its 103 response".to_owned())?;
         let direct = self.direct_reply();
