@@ -128,10 +128,11 @@ impl Resume {
             let part = ContentRange::of_fields(&response.head.headers).filter(|part| Some(part.complete) == self.length);
             match part.filter(|part| part.bytes.start <= next && next + left <= part.bytes.end && self.is_same_file(&response)) {
                 Some(part) => return Ok(slice_body(response.body, next - part.bytes.start..next - part.bytes.start + left)),
-                None => response = self.fetch(HeaderMap::new()).await?,
+                None => response = self.fetch_whole_after(response).await?,
             }
         }
-        if response.head.status == StatusCode::OK && response.body.size_hint().exact() == self.length && self.is_same_file(&response) {
+        let has_other_length = response.body.size_hint().exact().is_some_and(|length| Some(length) != self.length);
+        if response.head.status == StatusCode::OK && !has_other_length && self.is_same_file(&response) {
             return Ok(slice_body(response.body, next..next + left));
         }
         // Two servers may have the same file under different ETags. If it begins with all that the client has, the client gets that server's
@@ -140,6 +141,18 @@ impl Resume {
             return Err(BodyError::Changed);
         }
         self.verify(response, FORMAT_HEADERS, Some(left)).await
+    }
+
+    /// Fetches the whole file after a 206 that was of no use. If it comes in chunks, that 206 still gives its length.
+    async fn fetch_whole_after(&self, partial: UpstreamResponse) -> Result<UpstreamResponse, BodyError> {
+        let length = ContentRange::of_fields(&partial.head.headers).map(|part| part.complete);
+        let strong_tag = partial.head.headers.get(ETAG).filter(|tag| !tag.as_bytes().starts_with(b"W/")).cloned();
+        drop(partial);
+        let mut whole = self.fetch(HeaderMap::new()).await?;
+        if whole.body.size_hint().exact().is_none() && strong_tag.is_some_and(|tag| whole.head.headers.get(ETAG) == Some(&tag)) {
+            whole.body = BodyCursor::new(whole.body).into_body(length);
+        }
+        Ok(whole)
     }
 
     async fn fetch(&self, conditions: HeaderMap) -> Result<UpstreamResponse, BodyError> {

@@ -164,3 +164,21 @@ async fn private_files_are_sent_in_ranges_too() {
         assert_eq!((got.status.as_u16(), got.text().as_str()), (206, "hello"));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn i4_a_download_goes_on_at_a_server_that_has_another_etag_and_sends_chunks() {
+    const FILE_BYTES: usize = 9 << 20;
+    let site = Site::new(|request| {
+        let bounds = request.find_header("range").and_then(|range| range.strip_prefix("bytes=")?.split_once('-'));
+        let (first, last) = bounds.map_or((0, FILE_BYTES - 1), |(first, last)| (first.parse().unwrap(), last.parse().unwrap()));
+        let range = bounds.map(|_| format!("content-range: bytes {first}-{last}/{FILE_BYTES}")).unwrap_or_default();
+        let server = if request.number <= 3 { "a" } else { "b" };
+        let headers = format!("cache-control: max-age=60\netag: \"{server}\"\ntransfer-encoding: chunked\n{range}");
+        let length = last - first + 1;
+        let reply = crate::rig::head(if bounds.is_some() { 206 } else { 200 }, &headers);
+        reply.then(format!("{length:x}\r\n{}\r\n0\r\n\r\n", "x".repeat(length)))
+    });
+    assert_eq!(site.fetch("GET", "/", "range: bytes=6291456-6291459").await.text(), "xxxx");
+    let got = site.get("/").await;
+    assert_eq!((got.header("etag"), got.text().len()), ("\"a\"", FILE_BYTES));
+}
