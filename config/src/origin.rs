@@ -117,7 +117,8 @@ declare_settings! {
             field first_byte_timeout: Duration = or_empty(Row::time),
         },
         "between_bytes_timeout" {
-            doc: "The timeout between two reads of a response body. It does not apply to WebSockets and event streams.",
+            doc: "The timeout between two reads of a response body. Data from the client restarts it. It does not apply to WebSockets and \
+                  event streams.",
             kind: WAIT,
             with: default("1min"),
             level: 0,

@@ -260,7 +260,7 @@ declare_settings! {
         },
         "lock_timeout" {
             doc: "How long a request waits for the response headers that another request is fetching, before it goes upstream itself. By \
-                  default it waits as long as that fetch may take.",
+                  default it waits as long as that fetch may take, but at most 3s if either request may name a user.",
             kind: span(Span::millis(10), Span::secs(3600)),
             with: example("5s"),
             level: 6,

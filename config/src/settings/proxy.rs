@@ -216,7 +216,7 @@ declare_settings! {
         },
         "proxy.cluster.fills" {
             doc: "The maximum number of misses in flight that this daemon forwards to other daemons, and also the maximum that it accepts \
-                  from them. Further misses go directly to the origin.",
+                  from them. Further misses go directly to the origin. It also limits one site's connections through other daemons.",
             kind: count(0, 512),
             with: default("256"),
             field fills: usize,
