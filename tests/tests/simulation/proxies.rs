@@ -51,7 +51,7 @@ fn i8_a_daemon_that_starts_without_a_replica_in_reach_has_the_deny_lists_that_it
         s.settle_with_slots().await;
         let read_all = async |prefix: &'static str| {
             s.at(3, async move |node, _| {
-                let peers = node.cache_parts(tests::cluster::CLUSTER_OPTIONS).unwrap().peers;
+                let peers = node.cache_parts(tests::cluster::CLUSTER_OPTIONS).expect("the store is readable").peers;
                 futures_util::future::join_all((0..LISTS).map(|list| peers.read_set(&format!("data/{prefix}{list}")))).await
             })
             .await
