@@ -111,8 +111,10 @@ async fn follow_commands(shared: &Shared, me: usize, node: &Node) {
 
 /// A daemon follows its system clock until it has compared it with its peers.
 fn record_clock_at_start(shared: &Shared, me: usize) {
-    let is_ahead = lock(&shared.clocks)[me].stepped_us > 60_000_000;
-    lock(&shared.started_ahead).extend(is_ahead.then_some(me));
+    let ahead_us = lock(&shared.clocks)[me].stepped_us;
+    if ahead_us > 60_000_000 {
+        lock(&shared.started_ahead).entry(me).and_modify(|most| *most = ahead_us.max(*most)).or_insert(ahead_us);
+    }
 }
 
 async fn wait_to_join(shared: &Shared) {

@@ -14,7 +14,7 @@ use crate::violation::{RunViolation, ViolationKind};
 
 /// Returns why the cluster has not converged, or `None` if it has. Converged means that every node is ready, has accepted a write and knows
 /// all members. There is no replication backlog and no slot is moving. All tombstones and expired values are collected (E7, E8). Every
-/// durable key is held by exactly its replicas, all with the same version.
+/// key is held by exactly its replicas, all with the same version.
 #[must_use]
 pub fn unconverged(shared: &Shared) -> Option<RunViolation> {
     let reports = lock(&shared.reports);
@@ -68,10 +68,7 @@ fn unconverged_node(n: usize, report: &Report, nodes: usize) -> Option<String> {
     }
     stalled(n, report, nodes).or_else(|| unconverged_replication(n, &report.replication)).or_else(|| {
         let holds = report.holds.as_ref()?;
-        let (place, held, what) = holds
-            .iter()
-            .filter(|(place, _)| crate::cluster::is_durable(&place.name.0))
-            .find_map(|(place, held)| Some((place, held, held.collectable?)))?;
+        let (place, held, what) = holds.iter().find_map(|(place, held)| Some((place, held, held.collectable?)))?;
         Some(format!("daemon {n} still holds {what} {} of {place}", held.version))
     })
 }
@@ -92,8 +89,7 @@ pub(crate) fn differing(shared: &Shared, reports: &[Report]) -> Option<String> {
     if let Some(n) = reports.iter().position(|r| r.holds.is_none()) {
         return Some(format!("daemon {n}'s store can't be read"));
     }
-    let mut durable = all_names(reports).into_iter().filter(|place| crate::cluster::is_durable(&place.name.0));
-    durable.find_map(|place| {
+    all_names(reports).into_iter().find_map(|place| {
         let holders = holders(reports, &place);
         let wanted = shared.replicas(&place.name.0);
         if are_equal(shared, &holders, wanted) {
@@ -153,8 +149,7 @@ pub fn check_end(shared: &Shared) -> BTreeMap<Name, Option<Version>> {
     end
 }
 
-/// Finds states of a key that cannot be merged because a version or a dot was issued twice (E3). This includes evictable keys: their
-/// replicas may differ, since each can lose writes, but must still merge.
+/// Finds states of a key that cannot be merged because a version or a dot was issued twice (E3).
 fn contradictions(reports: &[Report], places: &BTreeSet<TypedKey>) -> Vec<String> {
     let contradicts = |place: &&TypedKey| {
         let mut records = holders(reports, place).into_values().map(|held| held.record);

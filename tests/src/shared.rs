@@ -103,8 +103,8 @@ pub struct Shared {
     pub site: Mutex<Site>,
     /// Since when every write has been at all of its replicas, during the healing.
     pub delivered_since: Mutex<Option<Duration>>,
-    /// The daemons whose clock was more than a minute ahead before they were ready.
-    pub started_ahead: Mutex<std::collections::BTreeSet<usize>>,
+    /// The daemons whose clock was more than a minute ahead before they were ready, and by how many microseconds.
+    pub started_ahead: Mutex<BTreeMap<usize, i64>>,
     /// Whether an operator restarts and replaces daemons.
     pub has_turnover: bool,
     /// Whether the operator waits for placement to settle.

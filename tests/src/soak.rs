@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use isochrone_edge::{DepartureOrder, PlacementSummary};
 use isochrone_ident::NodeId;
-use isochrone_simulator::cache::{ApiCall, ApiReply, Applications, DAEMONS, Deployment, FAULTS, Links, REGIONS, Report, Scale};
+use isochrone_simulator::cache::{ApiCall, ApiReply, Applications, Deployment, FAULTS, Links, Report, Scale};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -18,9 +18,14 @@ use crate::clients::request_queue::Attempt;
 use crate::process::{Daemon, SOON, ask, free_address, regions_with, request};
 use crate::redis::{CLUSTER_FILE, Reply};
 
+const REGIONS: usize = 3;
+const DAEMONS: usize = SCALE.daemons();
+const BUDGETS: [u64; REGIONS] = [2 << 20, 2 << 20, 3 << 20];
 const NAMES: [&str; REGIONS] = ["us-east", "eu-west", "ap-northeast"];
 const SCALE: Scale = Scale {
-    budgets: [1 << 20, 3 << 19, 2 << 20],
+    regions: REGIONS,
+    budget: BUDGETS[0],
+    is_within_bounds: true,
     page_bytes: 16_000,
     replicates_values: true,
     log_age: Duration::from_secs(10),
@@ -47,7 +52,7 @@ pub async fn run(time: Duration, seed: u64) -> Report {
             "[redis]\nlisten = \"{}\"\n[replication]\nhint_age_max = \"{}s\"\n{SMALL_BUFFERS}evictable_bytes = \"{}KiB\"\n",
             redis[daemon],
             SCALE.log_age.as_secs(),
-            SCALE.budgets[daemon % REGIONS] >> 10
+            BUDGETS[daemon % REGIONS] >> 10
         )
     };
     let daemons = regions_with(&NAMES.repeat(2), |one, other| if one % REGIONS == other % REGIONS { 0 } else { 40 }, settings);
@@ -166,6 +171,18 @@ impl Deployment for Processes {
         let admin = self.daemons.borrow()[daemon].admin;
         let is_ready = move || request(admin, "GET", "/readyz", b"").is_some_and(|(status, _)| status == 200);
         spawn_blocking(move || crate::process::until("a restarted daemon is ready", is_ready)).await.expect("it starts");
+    }
+
+    async fn remove(&self, daemon: usize) {
+        std::fs::remove_dir_all(self.daemons.borrow()[daemon].dir.path().join("data")).expect("a data directory");
+    }
+
+    async fn differing_keys(&self, daemon: usize) -> u64 {
+        let admin = self.daemons.borrow()[daemon].admin;
+        let repair = move || request(admin, "POST", "/v1/admin/repair", br#"{"namespace": "cache"}"#);
+        let (_, lines) = spawn_blocking(repair).await.expect("it does not panic").expect("it runs");
+        let last = serde_json::Deserializer::from_slice(&lines).into_iter::<serde_json::Value>().last();
+        last.expect("a report").expect("JSON")["keys_differing"].as_u64().expect("a count")
     }
 
     fn set_links(&self, region: usize, links: Links) {

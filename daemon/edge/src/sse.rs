@@ -41,7 +41,7 @@ fn encode(event: &WatchEvent, has_value: bool) -> Bytes {
     };
     let (key, key_base64) = text_or_base64(event.key().as_bytes());
     let (text, base64) = value.map_or((None, None), |value| text_or_base64(value));
-    let data = EventData { key, key_base64, etag: format!("\"{}\"", event.version()), text, base64 };
+    let data = EventData { key, key_base64, etag: format!("\"{}\"", event.version()), text, base64, evicted: event.is_eviction() };
     let data = serde_json::to_string(&data).expect("strings always serialize");
     Bytes::from(format!("{}event: {name}\ndata: {data}\n\n", id_line(event.cursor())))
 }
@@ -57,6 +57,8 @@ struct EventData<'a> {
     text: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     base64: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    evicted: bool,
 }
 
 /// Text where it is UTF-8, else base64.

@@ -25,7 +25,6 @@ use crate::cluster::identity::StoredIdentity;
 use crate::cluster::local::LocalNode;
 use crate::cluster::lookups::NamespaceLookups;
 use crate::cluster::sessions::SessionTokens;
-use crate::cluster::slot_locks::SlotLocks;
 use crate::cluster::stamp::WriteStamps;
 use crate::cluster::traffic::RegionTraffic;
 use crate::cluster::view::{ClusterView, parse_file};
@@ -34,6 +33,10 @@ use crate::components::NodeComponents;
 use crate::erasure::NamespaceEraser;
 use crate::eventual::actors::OwnActors;
 use crate::eventual::announcements::Announcements;
+use crate::eventual::cache::host::NodeCacheHost;
+use crate::eventual::cache::recovery::{CacheProgress, CacheRecovery};
+use crate::eventual::cache::remote_strings::ByteAudits;
+use crate::eventual::cache::uses::KeyUses;
 use crate::eventual::cluster_watermarks::WatermarkExchange;
 use crate::eventual::copies::ReadCopies;
 use crate::eventual::idle_streams::IdleStreams;
@@ -45,7 +48,6 @@ use crate::eventual::receiver::ReplicationReceiver;
 use crate::eventual::repair::AntiEntropy;
 use crate::eventual::repair::RepairState;
 use crate::eventual::retries::RetriedWrites;
-use crate::eventual::revalidation::{CacheProgress, Revalidation};
 use crate::eventual::slot_fetcher::FetchedSlots;
 use crate::eventual::slot_fetcher::SlotFetcher;
 use crate::eventual::write::WritePath;
@@ -99,7 +101,7 @@ pub(crate) fn assemble(
     shared: StartedParts,
     cluster: isochrone_ident::ClusterName,
     stored: &StoredIdentity,
-    progress: CacheProgress,
+    (cache_host, progress): (NodeCacheHost, CacheProgress),
     origins: Option<Arc<dyn OriginHook>>,
 ) -> Arc<NodeComponents> {
     let StartedParts { me, traffic, mesh, council, store, strong, options, environment, .. } = shared;
@@ -123,22 +125,19 @@ pub(crate) fn assemble(
     // An earlier run cannot have promised a watermark beyond its last timestamp.
     let watermarks = part!(MemberWatermarks uses local; owns horizon: Mutex::new(Horizon::default()), heard_from_all: AtomicU64::new(0),
         stable_through: AtomicU64::new(0), settled: AtomicU64::new(0), promised: AtomicU64::new(stored.last.0), delivered: AtomicU64::new(stored.promised.0),
-        verified_through: AtomicU64::new(progress.verified_through().0), heard: watch::Sender::new(()), requested: Mutex::default());
+        verified_through: AtomicU64::new(u64::MAX), pulls: Mutex::default(), heard: watch::Sender::new(()), requested: Mutex::default());
     let sessions = part!(SessionTokens uses local, watermarks);
     let announcements = Arc::new(Announcements::new());
     let operations = part!(OperationLog uses local, watermarks, announcements, store; owns delivery: Mutex::new(delivery),
         head: watch::Sender::new(head), acknowledged: watch::Sender::new(()), refusals_of_peers: Mutex::new(BTreeMap::new()),
-        idle: IdleStreams::default());
+        idle: IdleStreams::default(), uses: KeyUses::default(),
+        recovery: CacheRecovery::new(&watermarks, &store, cache_host, progress, now.max(stored.last.next())));
     let watermark_exchange = part!(WatermarkExchange uses local, watermarks, operations; owns reports: Mutex::default());
-    let states = part!(StateExchange uses local, watermarks, announcements, store; owns admission: tokio::sync::RwLock::new(()),
-        edits: SlotLocks::default());
+    let states = part!(StateExchange uses local, watermarks, announcements, operations, store; owns audits: ByteAudits::default());
     let reads = part!(ReadPath uses local, watermarks, sessions, operations, states, store; owns copies);
     let writes = part!(WritePath uses local, watermarks, sessions, operations, states, reads, store; owns
         retries: RetriedWrites::new(local.options.recent_writes_bytes), actors);
-    let revalidation = part!(Revalidation uses local, watermarks, operations, states, store; owns
-        progress: Mutex::new(progress), scheduled: tokio::sync::Notify::new(), started: now.max(stored.last.next()));
-    let anti_entropy =
-        part!(AntiEntropy uses local, watermarks, operations, states, reads, revalidation, store; owns repair: RepairState::new());
+    let anti_entropy = part!(AntiEntropy uses local, watermarks, operations, states, reads, store; owns repair: RepairState::new());
     let receiver = part!(ReplicationReceiver uses local, watermarks, states, writes, anti_entropy; owns streams: IncomingStreams::new());
     let slot_fetcher =
         part!(SlotFetcher uses local, watermarks, states, anti_entropy, store; owns filled: Mutex::new(FetchedSlots::default()));
@@ -149,9 +148,8 @@ pub(crate) fn assemble(
     let eraser = part!(NamespaceEraser uses local, reads, strong_path, watching, store; owns drains: Mutex::default());
     let backup = part!(BackupService uses local, watermarks, operations, writes, strong_path, store; owns
         backups: BackupState::default());
-    let redis = part!(RedisPath uses local, watermarks, operations, reads, writes, strong_path, revalidation, formats, watching, store;
-        owns state: RedisState::new(local.environment.seed ^ stored.incarnation.0.rotate_left(40), &store, Arc::clone(&state.placement),
-            states.edits.clone()));
+    let redis = part!(RedisPath uses local, watermarks, operations, reads, writes, strong_path, formats, watching, store;
+        owns state: RedisState::new(local.environment.seed ^ stored.incarnation.0.rotate_left(40), &store, Arc::clone(&state.placement)));
     let upkeep = part!(StoreUpkeep uses local, watermarks, operations, reads, writes, anti_entropy, watching, redis, store);
     let activation = part!(FileActivation uses local; owns origins, active: watch::Sender::new(None));
     let membership = part!(ClusterMembership uses local, watermarks, operations, strong_path, watching, activation, eraser, store; owns

@@ -295,24 +295,30 @@ pub enum Mutation {
     KeepFlushLocal,
     /// R6: writes a strong key without checking that it is unchanged since it was read.
     CommitWithoutCondition,
-    /// C1: sends the changes of a large object without naming their base.
+    /// C2: sends the changes of a large object without naming their base.
     ChangesWithoutBase,
-    /// C1: stores a state that a lost write may have overwritten.
-    IgnoreLosses,
-    /// C1: a daemon that is no replica serves its own writes after the replica has evicted them.
-    ServeLostWrites,
-    /// C1: a daemon that is no replica stores its own changes of a set or map without the rest of it.
+    /// C1: each replica evicts on its own.
+    EvictAlone,
+    /// C1: anti-entropy leaves out evictable keys.
+    CompareOnlyDurable,
+    /// C2: an eviction is an ordinary delete.
+    EvictByDelete,
+    /// C2: a daemon that is no replica stores its own changes of a set or map without the rest of it.
     StoreOwnPart,
-    /// C2: a slot's new replica does not learn what the old one has evicted.
-    MoveWithoutLosses,
-    /// C2: sends nothing for a logged write that was evicted.
+    /// C8: a stand-in does not get the bytes of its home's strings.
+    StandInWithoutBytes,
+    /// C9: uses are not reported.
+    KeepUsesLocal,
+    /// C9: a partitioned daemon evicts what the other side uses.
+    SpareNothing,
+    /// C10: a logged write that was lost does not become an eviction.
     SkipLostWrites,
-    /// C2: a removal from an evicted key has no effect in other regions.
-    NoDisowning,
-    /// C2: a cache compares nothing after a lapse or a crash.
-    NoRevalidation,
-    /// C2: an outdated key is evicted while a command that has read it is still running.
-    EvictDuringEdit,
+    /// C10: a daemon uses a key that it may have lost without fetching it.
+    ServeBeforeRecovery,
+    /// C11: a key whose tombstone was forgotten is merged like any other.
+    IgnoreForgotten,
+    /// C12: listeners do not hear of the evictions of a lone daemon.
+    EvictUnnoticed,
     /// C3: a daemon is a home whenever it is reachable.
     NoHandOver,
     /// C3: a slot's new home serves as soon as the placement says so.
@@ -337,17 +343,15 @@ pub enum Mutation {
     RejectWhenFull,
     /// C5: a batch's additions to sets do not wait for its other writes.
     IndexBeforeEntry,
-    /// C2: a replication stream that has ended keeps its comparison while its last batches finish.
-    KeepCatchUp,
     /// C3: a read keeps the short timeout that its read copy allowed, although the copy has been invalidated.
     RelyOnLostCopy,
     /// Q16e: the expiry sweep sees only the keys that have been due the longest.
     ExpireOnePage,
     /// R3: a read ignores this daemon's last write as soon as its home misses some heartbeats.
     ReadPastSilentHome,
-    /// C2: after a start with a fast clock, revalidation waits for the peers' writes up to the present.
+    /// C10: after a start with a fast clock, recovery waits for the peers' writes up to the present.
     AwaitPresent,
-    /// C8: a region that is known to hold a key gets only a stub too.
+    /// C8: a region that is known to hold a key gets only an announcement too.
     AnnounceToHolders,
     /// E5: a quorum read leaves out a write that this daemon has accepted and not delivered.
     QuorumIgnoresOwnWrite,

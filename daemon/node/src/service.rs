@@ -100,7 +100,7 @@ impl Service for PeerRouter {
                 wire::COUNT_EXPIRING => components.reads.serve_count(&body, CountedKeys::Expiring, deadline).await,
                 wire::FETCH => components.slot_fetcher.serve_fetch(&body),
                 wire::FILLED => components.slot_fetcher.serve_fetched_slots(&body),
-                wire::PULL => components.states.serve_pull(from, &body),
+                wire::PULL | wire::PULL_KEYS => components.states.serve_pull(service, from, &body),
                 wire::READ_REPAIR => components.reads.serve_read_repair(&body).await,
                 wire::COMPARE => components.anti_entropy.serve_compare(from, &body).await,
                 wire::STRONG => components.strong_path.serve_strong(from, &body),
@@ -119,7 +119,8 @@ impl Service for PeerRouter {
                 wire::WATERMARKS => components.watermark_exchange.serve(from, &body),
                 wire::ERASURE => components.operator.eraser.serve(&body).await,
                 wire::REDIS => Box::pin(components.redis.serve(from, &body, deadline)).await,
-                wire::REVALIDATE => Box::pin(components.anti_entropy.revalidation.serve(from, &body)).await,
+                wire::REVALIDATE => components.states.serve_revalidation(&body),
+                wire::EVICTABLE => Box::pin(components.anti_entropy.serve_cache(from, &body)).await,
                 wire::JOURNAL => components.strong_path.journal.serve(&body),
                 other => Err(ExchangeError::NoService(other)),
             };
@@ -186,7 +187,7 @@ impl NodeComponents {
                 self.reads.serve_read(from, &ask.with(body), Instant::now() + self.local.options.read_deadline).await.ok()?
             }
             (wire::FETCH, body) => self.slot_fetcher.serve_fetch(&ask.with(body)).ok()?,
-            (wire::PULL, body) => self.states.serve_pull(from, &ask.with(body)).ok()?,
+            (service @ (wire::PULL | wire::PULL_KEYS), body) => self.states.serve_pull(service, from, &ask.with(body)).ok()?,
             _ => return None,
         };
         for piece in pieces(&response).collect::<Vec<_>>().into_iter().chain([Bytes::new()]) {

@@ -30,9 +30,10 @@ use crate::cluster::traffic::RegionTraffic;
 use crate::components::Node;
 use crate::components::NodeComponents;
 use crate::eventual::actors::OwnActors;
+use crate::eventual::cache::host::NodeCacheHost;
+use crate::eventual::cache::recovery::CacheProgress;
 use crate::eventual::copies::{self};
 use crate::eventual::repair::{self};
-use crate::eventual::revalidation::CacheProgress;
 use crate::eventual::slot_fetcher;
 use crate::membership::admission::PeerAdmission;
 use crate::membership::bootstrap;
@@ -132,9 +133,10 @@ impl Node {
         let clock = parts.hooks.clock.take().unwrap_or_else(|| SteadyClock::new(parts.environment.wall));
         parts.environment.wall = clock.wall();
         let formats = FormatGate::load(&parts.store, &parts.environment.wall, &parts.options)?;
+        let cache_host = NodeCacheHost::default();
+        let progress = CacheProgress::load(&parts.store, &cache_host).await?;
         let stored = identity::load(&parts.store, parts.identity.node, parts.environment.seed).await?;
         let actors = OwnActors::load(&parts.store, parts.identity.node, parts.environment.seed, stored.incarnation, &parts.options).await?;
-        let progress = CacheProgress::load(&parts.store, parts.identity.node, stored.last).await?;
         let flushes = crate::cluster::flushes::NamespaceFlushes::load(&parts.store)?;
         let acceptor = isochrone_quorum::Member { node: parts.identity.node, store: stored.store };
         let strong = (parts.strong)(acceptor)?;
@@ -189,13 +191,14 @@ impl Node {
             departure,
             rollbacks,
         };
-        let components = assemble(shared, parts.identity.cluster, &stored, progress, origins);
+        let components = assemble(shared, parts.identity.cluster, &stored, (cache_host, progress), origins);
         let hooks = Arc::new(parts.hooks);
         join::adopt(&components.membership, &admission, &hooks).await;
         restore_cursors(&components, stored.trimmed);
         observe_commits(&components);
         watching::observe(&components.watching);
         components.redis.begin_return();
+        host_cache(&components);
         router.set_node(&components);
         spawn_tasks(&components, &admission, &hooks);
         // A restarted daemon must not open its listeners before it knows its sites.
@@ -357,7 +360,9 @@ fn spawn_tasks(components: &Arc<NodeComponents>, admission: &Arc<PeerAdmission>,
     components.local.spawn(Arc::clone(&components.redis).follow_moved_homes());
     components.local.spawn(Arc::clone(&components.redis).expire_home_locks());
     components.local.spawn(Arc::clone(&components.redis).report_subscriptions());
-    components.local.spawn(Arc::clone(&components.anti_entropy.revalidation).run());
+    components.local.spawn(Arc::clone(&components.anti_entropy).recover_cache());
+    components.local.spawn(Arc::clone(&components.states).restore_log_after_losses());
+    components.local.spawn(Arc::clone(&components.states).audit_remote_strings());
     components.local.spawn(upkeep::sweep(Arc::clone(&components.upkeep)));
     components.local.spawn(upkeep::free_flushed_keys(Arc::clone(&components.upkeep)));
     components.local.spawn(Arc::clone(&components.operator.eraser).run());
@@ -393,4 +398,15 @@ fn observe_commits(components: &Arc<NodeComponents>) {
             }
         }),
     );
+}
+
+/// Lets the cache log its evictions.
+fn host_cache(components: &NodeComponents) {
+    let watching = Arc::downgrade(&components.watching);
+    let notify_watches = move |keys: &[isochrone_store::Changed]| {
+        if let Some(watching) = watching.upgrade() {
+            watching.note_evicted(keys);
+        }
+    };
+    components.operations.recovery.host.set_node(&components.states, Arc::new(notify_watches));
 }

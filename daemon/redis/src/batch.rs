@@ -223,8 +223,35 @@ impl<'a> Batch<'a> {
         Ok(self.get(key)?.is_some())
     }
 
+    /// Whether a read of the key is a hit.
+    pub(crate) fn is_readable(&mut self, key: &[u8]) -> Result<bool> {
+        Ok(self.get(key)?.is_some_and(|entry| !matches!(entry.value, Value::RemoteString)))
+    }
+
+    /// Call this before a command builds on a key's value. Returns whether the key is readable then.
+    pub(crate) fn load_bytes(&mut self, key: &[u8]) -> Result<bool> {
+        if self.exists(key)? && !self.is_readable(key)? {
+            self.keyspace.load_bytes(key)?;
+        }
+        self.is_readable(key)
+    }
+
     pub(crate) fn string(&mut self, key: &[u8]) -> Result<Option<&Bytes>> {
-        self.typed(key, |value| if let Value::String(string) = value { Some(string) } else { None })
+        match self.get(key)?.map(|entry| &entry.value) {
+            Some(Value::String(string)) => Ok(Some(string)),
+            Some(Value::RemoteString) | None => Ok(None),
+            Some(_) => Err(WRONG_TYPE),
+        }
+    }
+
+    /// The text of a counter. That of a remote string, which is too long for a number, is empty.
+    pub(crate) fn counter(&mut self, key: &[u8]) -> Result<Option<&[u8]>> {
+        match self.get(key)?.map(|entry| &entry.value) {
+            Some(Value::String(string)) => Ok(Some(string)),
+            Some(Value::RemoteString) => Ok(Some(&[])),
+            None => Ok(None),
+            Some(_) => Err(WRONG_TYPE),
+        }
     }
 
     /// A missing key reads as an empty collection, here and below.

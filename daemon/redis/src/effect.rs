@@ -72,8 +72,7 @@ pub enum Effect {
     },
     /// Removes a field or a member.
     Remove(Bytes),
-    /// Changes nothing here. The command was meant for contents that the keyspace [may have lost](crate::Keyspace::may_have_lost), so
-    /// other replicas must drop them.
+    /// Changes nothing. No command has this effect since 0.6.0.
     Disown,
     /// Changes nothing. It follows an increment whose [`Amount::Float`] is rounded, and has the operand as the client wrote it.
     ExactOperand(Bytes),
@@ -203,7 +202,7 @@ fn create(slot: &mut Option<Entry>, value: Value) -> Undo {
 
 fn remove(value: &mut Value, name: &[u8]) -> Previous {
     let previous = match value {
-        Value::String(_) | Value::List(_) => None,
+        Value::RemoteString | Value::String(_) | Value::List(_) => None,
         Value::Hash(hash) => Arc::make_mut(hash).remove(name).map(Previous::Field),
         Value::Set(set) => Arc::make_mut(set).remove(name).then_some(Previous::Member),
         Value::SortedSet(set) => Arc::make_mut(set).remove(name).map(Previous::Score),

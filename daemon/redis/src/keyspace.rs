@@ -57,7 +57,14 @@ pub trait Keyspace {
     #[doc(hidden)]
     fn report_unknown(&self, _name: &[u8]) {}
 
-    /// Whether other replicas may have contents of a loaded key that this keyspace has evicted.
+    /// Tries to replace a loaded [remote string](crate::Value::RemoteString) with its bytes. It succeeds if they cannot be had.
+    #[doc(hidden)]
+    fn load_bytes(&mut self, _key: &[u8]) -> Result<(), NotLoaded> {
+        Ok(())
+    }
+
+    /// Is not called.
+    #[deprecated(since = "0.6.0", note = "evictions are replicated")]
     fn may_have_lost(&self, _key: &[u8]) -> bool {
         false
     }

@@ -140,6 +140,9 @@ impl SlotDigest {
     /// One number for the whole slot; 0 if, and only if, all sums are 0.
     #[must_use]
     pub fn root(&self) -> u128 {
+        if self.is_empty() {
+            return 0;
+        }
         fold(&self.dense(), |bytes| xxh3_128(bytes).max(1))
     }
 

@@ -29,6 +29,7 @@
 //! - **E9** A session gets read-your-writes and monotonic reads at any daemon: [`Session`], [`Causes`].
 //! - **E10** A read copy is never older than its reported age: [`Streams`].
 //! - **E12** The size limits of a typed key apply when a daemon accepts a write, never to a merge: [`TypedLimits`].
+//! - **C2** An eviction is a write that takes the whole key, including the edits that were made without having received it.
 //! - **R1, R2** A key that Redis commands modify is a [`RedisObject`]. What it removes is dropped once that is settled: [`SettledTime`].
 //!
 //! The clock does not use `uhlc`, because that crate reads wall time through a function pointer and this crate takes time as an argument.
@@ -41,6 +42,7 @@ mod deprecated;
 mod differences;
 mod digest;
 mod double_write;
+mod eviction;
 mod frontier;
 mod horizon;
 mod object;
@@ -75,12 +77,13 @@ pub use watch::{BadCursor, ChangePage, ChangePosition, ChangeRecord, Coverage, C
 /// Plumbing for the store and the node. It is unsupported, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::object::changes::ObjectChanges;
-    pub use crate::object::deletion::{Received, delete, is_removal, reduced_for_delete, sets_deadline};
-    pub use crate::object::edit::edit;
-    pub use crate::object::loss::{
-        Loss, announcement, disown, disownable_through, oldest_write, stub, stub_of, stub_through, without_contents, without_lives_through,
+    pub use crate::eviction::{
+        after_collected, cache_hash, evicted_through, eviction, evicts_edits, includes_write, lacks_base, plain_cache_hash, replaces,
     };
+    pub use crate::object::changes::ObjectChanges;
+    pub use crate::object::contents::{REMOTE_BYTES_MIN, lacks_bytes, oldest_write, remote_string, without_bytes, without_contents};
+    pub use crate::object::deletion::{delete, is_removal, reduced_for_delete, sets_deadline};
+    pub use crate::object::edit::edit;
     pub use crate::parts::{STRING_PART, add_part, head_of, is_large, memory_bytes, part_count, string_of, visit_parts_not_in};
     pub use crate::typed::expiry::{extend_open_lives, has_several_lives, without_lives};
 }

@@ -176,11 +176,12 @@ impl Record {
         let (Some(ours), Some(theirs)) = (RedisObject::of_record(&newer), RedisObject::of_record(&older)) else {
             return Err(Conflict(newer.version));
         };
-        if theirs.fills(&ours) {
-            return Ok(older.clone());
-        }
         let mut object = ours.into_owned();
         object.join(&theirs);
+        // A remote string that gets its bytes is the plain write again.
+        if older.as_typed().is_none() && crate::internal::lacks_bytes(&newer) && object == *theirs {
+            return Ok(older.clone());
+        }
         Ok(Self::of_object(object).caused_by(joined_causes(newer.causes, older.causes.clone())))
     }
 

@@ -13,7 +13,7 @@ use crate::meters::count_notification_gap;
 use crate::session::{Client, refused};
 
 /// What `notify-keyspace-events` would be in Redis. A watch does not know the command, so every write is reported as `set`.
-pub(crate) const EVENT_FLAGS: &str = "g$xKE";
+pub(crate) const EVENT_FLAGS: &str = "g$xeKE";
 
 /// Delivers the events of one database. Dropping it ends its watches.
 pub(crate) struct Notifier {
@@ -35,6 +35,7 @@ async fn deliver_events(database: Arc<RedisDatabase>, ns: Namespace, mut watch: 
         };
         let name = match event.happened() {
             ChangeKind::Put(_) => "set",
+            ChangeKind::Delete if event.is_eviction() => "evicted",
             ChangeKind::Delete => "del",
             ChangeKind::Expire => "expired",
         };

@@ -1,5 +1,7 @@
 //! Plumbing for the node. It is unsupported, and may change in any release.
 
+mod replicated_cache;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -7,14 +9,16 @@ use std::sync::atomic::Ordering;
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros, lock};
 use isochrone_replica::Record;
 
+pub use self::replicated_cache::ReplicatedCache;
 use crate::eventual::cache::SweepFilter;
-pub use crate::eventual::cache::{CachePolicy, cache_directory};
+pub use crate::eventual::cache::{
+    CacheCut, CacheHost, CachePolicy, CachedKey, ClusterConditions, EvictionForm, KeyRole, KeyTag, UseReport, cache_directory,
+};
 use crate::eventual::job::CommitJob;
-use crate::eventual::losses::LOSSES;
 use crate::eventual::memory::BorrowedName;
 use crate::eventual::parts;
 pub use crate::volume::{VolumeSpace, open_preallocated};
-use crate::{Observer, Page, Placed, ReadError, Store, WriteError, WriteSet};
+use crate::{Observer, Page, Placed, ReadError, Store, WriteError};
 
 /// A page ends once its keys have this size. Only long keys reach it before the page's limit on their number.
 pub const PAGE_KEY_BYTES_MAX: usize = 4 << 20;
@@ -86,16 +90,6 @@ pub trait ReplicaStore {
     /// Whether the key has a record that can be read. It is not decoded.
     fn contains(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &Key) -> bool;
 
-    /// The time of the latest evictable write that the slot has lost (C1). Read it after the key that it is needed for.
-    fn lost_through(&self, slot: Slot) -> Hlc;
-
-    /// Records that the slot lacks an evictable write of this time.
-    fn record_loss(&self, slot: Slot, at: Hlc);
-
-    /// Loads the losses of earlier runs. Call it before any evictable write. Returns `false` after an unclean shutdown, which may have
-    /// lost any write up to `last`.
-    fn restore_losses(&self, last: Hlc) -> impl Future<Output = Result<bool, WriteError>> + Send;
-
     /// Stores each write's record without merging, if the store still has the record that comes with it. Returns the number replaced.
     fn replace(&self, records: Vec<(Placed, Record)>) -> impl Future<Output = Result<u64, WriteError>> + Send;
 
@@ -139,7 +133,10 @@ impl ReplicaStore for Store {
 
     fn peek(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<Option<Record>, ReadError> {
         let name = BorrowedName::new(ns, kind, key);
-        self.find(slot, (ns, kind, key), || self.shared.cache.peek(slot, name)?.into_record(), parts::load)
+        match self.find(slot, (ns, kind, key), || self.shared.cache.peek(slot, name)?.into_record(), parts::load)? {
+            None => self.spilled(slot, name),
+            found => Ok(found),
+        }
     }
 
     fn empty_value(&self, slot: Slot, ns: &Namespace, key: &[u8]) -> Option<Record> {
@@ -192,23 +189,6 @@ impl ReplicaStore for Store {
         matches!(self.listed(slot, (ns, kind), key), Ok(Some(_)))
     }
 
-    fn lost_through(&self, slot: Slot) -> Hlc {
-        self.shared.losses.of(slot)
-    }
-
-    fn record_loss(&self, slot: Slot, at: Hlc) {
-        self.shared.losses.record(slot, at);
-    }
-
-    async fn restore_losses(&self, last: Hlc) -> Result<bool, WriteError> {
-        let saved = self.fact(&LOSSES).ok().flatten();
-        let was_clean = self.shared.losses.restore(saved.as_deref(), last);
-        if saved.is_some() {
-            self.commit(WriteSet { facts: vec![(LOSSES, None)], ..WriteSet::default() }).await?;
-        }
-        Ok(was_clean)
-    }
-
     async fn replace(&self, records: Vec<(Placed, Record)>) -> Result<u64, WriteError> {
         self.submit(|reply| CommitJob::Replace { records, reply }).await
     }
@@ -222,7 +202,7 @@ impl ReplicaStore for Store {
                 self.shared.digests.add_costs(slot, &mut bytes);
             }
         }
-        StoreUsage { bytes, evictions: lock(&self.shared.evictions).clone(), cache_fullness: self.shared.cache.fullness() }
+        StoreUsage { bytes, evictions: lock(&self.shared.cache.evictions).clone(), cache_fullness: self.shared.cache.fullness() }
     }
 
     fn pinned_usage(&self) -> f64 {

@@ -32,7 +32,7 @@
 //! - **E7** A record is garbage collected only if it still has exactly the version that was found to be stable.
 //! - **E8** Expiry is part of the record and is merged with it. The store never decides whether a record has expired.
 //! - **E11** Evictable data has its own budget, from which expired entries are evicted first, and then the least used. The newest values
-//!   may be dirty, and a crash evicts those. Durable data is never evicted: without space, writes fail with [`WriteError::Full`], deletes
+//!   may be dirty, and a crash loses those. Durable data is never evicted: without space, writes fail with [`WriteError::Full`], deletes
 //!   have a reserve of 1/64, and reads continue.
 //! - **H5** Memory has a hard budget. The page cache gets an eighth and rows that await a checkpoint get a quarter, each up to a cap. The
 //!   memory tier gets the rest. It counts keys, content types, values and their overhead, and lends the cache what that needs.
@@ -49,7 +49,7 @@
 //!   from an unfinished write.
 //! - **Corrupt record.** Reads of that key return [`ReadError::Corrupt`], and are counted. Other keys stay readable. The next write to the
 //!   key, from a client or a peer, replaces the record.
-//! - **Corrupt or missing cache file.** Its entries are misses, and count as losses (C1). A value that cannot be written to one stays in
+//! - **Corrupt or missing cache file.** Its entries are misses, and count as a loss (C10). A value that cannot be written to one stays in
 //!   memory until it is evicted.
 //! - **Corrupt table structure.** A row found under the wrong key is a corrupt record. Anti-entropy restores rows that went missing (E6).
 //!
@@ -65,7 +65,7 @@
 //! | `log` | sequence number -> operation |
 //! | `evictable` | insertion number -> the record's row key. Empty once the evictable records have moved to the cache |
 //! | `answers`, `expiry` | stored responses, and their expiry order |
-//! | `facts` | name -> fact. Also the live bits and touches of the cache files (`eventual/cache/liveness.rs`, `touch.rs`) |
+//! | `facts` | name -> fact. Also the cache's live bits, touches and spilled records (`eventual/cache/liveness.rs`, `touch.rs`, `spill.rs`) |
 //! | `sums` | totals for each slot and for the store |
 //! | `meta` | the format version and the checkpoint mark |
 //!

@@ -44,21 +44,21 @@ async fn read_keys(connection: &mut Connection, database: u32, keys: &BTreeSet<S
     Some(snapshot)
 }
 
-/// Reads keys and checks them against the history. Returns them, and the scope that applied.
+/// Reads keys and checks them against the history. Returns them.
 async fn check_keys(
     shared: &Shared,
     node: &Node,
     daemon: usize,
     (database, keys): (u32, &BTreeSet<String>),
     scope: Scope,
-) -> Option<(Snapshot, Scope)> {
+) -> Option<Snapshot> {
     let shown = read_keys(&mut Connection::open(node), database, keys).await?;
     let history = lock(&shared.redis);
     let scope = if database == CACHE && (history.is_cache_lossy || shared.hint_bytes.is_some()) { Scope::Lossy } else { scope };
     if let Some(RunViolation { kind, detail }) = history.eventual.check(&history.ops, database, keys, &shown, scope) {
         lock(&shared.history).violate(kind, format!("at daemon {daemon}, {detail}"));
     }
-    Some((shown, scope))
+    Some(shown)
 }
 
 /// Keeps reading once every write is delivered. These reads span the time in which tombstones are collected, and in which a deleted key
@@ -83,10 +83,8 @@ pub(super) async fn reread_after_delivery(shared: &Shared, node: &Node, daemon: 
 pub(crate) async fn read_all(shared: &Shared, node: &Node, daemon: usize) -> bool {
     let databases = lock(&shared.redis).eventual.keys.clone();
     for (database, keys) in databases {
-        let Some((shown, scope)) = check_keys(shared, node, daemon, (database, &keys), Scope::Final).await else { return false };
-        if scope == Scope::Lossy {
-            continue;
-        }
+        let Some(shown) = check_keys(shared, node, daemon, (database, &keys), Scope::Final).await else { return false };
+
         let Reply::Array(listed) = Connection::open(node).send(database, "KEYS *").await else { return false };
         let listed: BTreeSet<String> = listed.iter().map(Reply::to_string).filter(|key| !key.starts_with("healed-")).collect();
         let diverge = |detail: String| {

@@ -140,8 +140,7 @@ pub struct Outcome {
     pub acknowledged: u64,
     /// Settled purges, and hits at the proxies.
     pub purges_and_hits: (u64, u64),
-    /// The documented limit that kept the run from checking one daemon's progress, and the final state, if any.
-    pub limit: Option<&'static str>,
+
     /// Virtual time that it took.
     pub elapsed: Duration,
 }
@@ -150,9 +149,7 @@ impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { trace, events, responses, acknowledged, purges_and_hits: (purges, hits), elapsed, .. } = self;
         write!(f, "trace {trace:016x} over {events} events, {responses} reads, {acknowledged} writes, {purges} purges, {hits} hits, ")?;
-        if let Some(limit) = self.limit {
-            write!(f, "final state not checked ({limit}), ")?;
-        }
+
         write!(f, "{:.1} s", elapsed.as_secs_f64())
     }
 }
@@ -185,7 +182,7 @@ pub fn run(plan: &Plan) -> Outcome {
     let shared = Arc::new(Shared::new(plan, shape));
     let mut run = Run::new(plan, Arc::clone(&shared));
     let ended = run.boot().and_then(|()| run.work(plan.turnover)).and_then(|()| run.heal()).and_then(|()| run.verify());
-    let (elapsed, limit) = (run.sim.elapsed(), run.limit);
+    let elapsed = run.sim.elapsed();
     drop(run);
     let site = lock(&shared.site);
     let (trace, events) = lock(&shared.trace).digest();
@@ -204,7 +201,7 @@ pub fn run(plan: &Plan) -> Outcome {
         responses: history.responses,
         acknowledged: history.acknowledged + lock(&shared.typed).acknowledged + strong.acknowledged + redis.acknowledged(),
         purges_and_hits: (site.purges, site.hits),
-        limit,
+
         elapsed,
     }
 }
@@ -223,7 +220,7 @@ struct Run {
     time: Duration,
     schedule: Vec<(Duration, Action)>,
     down: Vec<bool>,
-    limit: Option<&'static str>,
+
     rng: StdRng,
 }
 
@@ -248,7 +245,7 @@ impl Run {
         set_links(&sim, &shared.shape);
         set_clocks(&shared, &mut rng);
         let faults = plan.faults.clone().unwrap_or_else(|| faults::generate(plan.seed, &shared.shape, plan.time));
-        Self { sim, faults, time: plan.time, schedule: Vec::new(), down: vec![false; nodes], limit: None, rng, shared }
+        Self { sim, faults, time: plan.time, schedule: Vec::new(), down: vec![false; nodes], rng, shared }
     }
 
     /// Advances the simulation by one tick.
@@ -326,6 +323,10 @@ impl Run {
                 self.start(n);
             }
         }
+        self.converge()
+    }
+
+    fn converge(&mut self) -> Result<(), RunViolation> {
         self.until(CONVERGENCE_MAX, |run| {
             let is_due = run.sim.elapsed().subsec_millis().is_multiple_of(50);
             if is_due {
@@ -335,12 +336,19 @@ impl Run {
         })?;
         let Some(unconverged) = oracle::unconverged(&self.shared) else { return Ok(()) };
         let waits_for_its_clock = |report: &crate::shared::Report| report.failing.iter().any(|check| check.starts_with("clock"));
-        let mut excused = Vec::from_iter(lock(&self.shared.started_ahead).iter().copied());
+        let started_ahead = std::mem::take(&mut *lock(&self.shared.started_ahead));
+        let mut excused = Vec::from_iter(started_ahead.keys().copied());
         excused.retain(|daemon| waits_for_its_clock(&lock(&self.shared.reports)[*daemon]));
-        if !excused.is_empty() {
-            self.limit = Some("a daemon started an hour ahead and could not compare clocks");
-            let stalled = oracle::stalled_beside(&self.shared, &excused);
-            return stalled.map_or(Ok(()), |why| Err(ViolationKind::NoProgress.because(format!("{why}: {}", self.states()))));
+        // A daemon that has issued versions from the future waits until their time has come. The others must work meanwhile.
+        if let Some(ahead_us) = excused.iter().map(|daemon| started_ahead[daemon]).max() {
+            if let Some(why) = oracle::stalled_beside(&self.shared, &excused) {
+                return Err(ViolationKind::NoProgress.because(format!("{why}: {}", self.states())));
+            }
+            tracing::info!(ahead_us, "all clocks advance");
+            for clock in lock(&self.shared.clocks).iter_mut() {
+                clock.stepped_us = ahead_us;
+            }
+            return self.converge();
         }
         let differing =
             oracle::differing(&self.shared, &lock(&self.shared.reports)).filter(|_| unconverged.kind == ViolationKind::NoProgress);
@@ -363,9 +371,6 @@ impl Run {
     }
 
     fn verify(&mut self) -> Result<(), RunViolation> {
-        if self.limit.is_some() {
-            return Ok(());
-        }
         let end = oracle::check_end(&self.shared);
         *lock(&self.shared.stage) = Stage::Verify(Arc::new(end));
         self.require("every daemon reads everything", CONVERGENCE_MAX, |run| {

@@ -1,11 +1,10 @@
-//! The C rules: their planted bugs, and the cases that the generated workload does not reach.
+//! Rules C3 to C7: their planted bugs, and the cases that the generated workload does not reach.
 
 use std::time::Duration;
 
 use futures_util::future::join;
 use http::Method;
-use isochrone_edge::{DepartureOrder, LifecycleOperator, Operator};
-use isochrone_node::{Mutation, NodeOptions};
+use isochrone_node::Mutation;
 use isochrone_simulator::cache::{Wrong, simulated};
 use isochrone_simulator::shape::Shape;
 use tests::redis::{CACHE, CLUSTER_FILE, Connection, DATA};
@@ -16,135 +15,10 @@ use tests::shared::lock;
 use crate::scripted;
 
 #[track_caller]
-fn assert_caught(pinned: &[(Mutation, u64)], kind: Wrong) {
+pub(crate) fn assert_caught(pinned: &[(Mutation, u64)], kind: Wrong) {
     isochrone_pins::assert_caught(pinned, 1..12, |bug, seed| {
         simulated::run(seed, Some(bug)).0.wrong.iter().any(|(found, _)| *found == kind)
     });
-}
-
-#[test]
-fn c1_a_planted_bug_leaves_part_of_a_key() {
-    assert_caught(&[(Mutation::ChangesWithoutBase, 1)], Wrong::PartOfKey);
-}
-
-#[test]
-fn c2_a_planted_bug_loses_an_invalidation() {
-    assert_caught(&[(Mutation::NoDisowning, 2)], Wrong::OldValue);
-}
-
-#[test]
-fn c2_a_region_that_was_away_for_longer_than_the_log_lasts_serves_no_old_value() {
-    let served = |mutation| {
-        let tune: fn(&mut NodeOptions) = |options| options.hints.age_max = Duration::from_secs(3);
-        play(&Plan { cluster_file: CLUSTER_FILE, tune: Some(tune), ..scripted(mutation) }, async |s| {
-            s.settle(3).await;
-            send(&s, 0, CACHE, "MSET overwritten old deleted old").await;
-            pause(1_000).await;
-            s.cut(2, true);
-            // What was sent before the connection timed out would be retransmitted.
-            pause(15_000).await;
-            send(&s, 0, CACHE, "SET overwritten new").await;
-            send(&s, 0, CACHE, "DEL deleted").await;
-            pause(10_000).await;
-            s.cut(2, false);
-            pause(10_000).await;
-            send(&s, 2, CACHE, "MGET overwritten deleted").await.matches("old").count()
-        })
-    };
-    assert_eq!([None, Some(Mutation::NoRevalidation)].map(served), [0, 2]);
-}
-
-/// The stable time stands still until a crashed daemon has revalidated its cache, so until then no tombstone is collected.
-#[test]
-fn c2_a_daemon_that_restarts_with_a_fast_clock_revalidates_once_that_is_corrected() {
-    let records = |mutation| {
-        play(&Plan { cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
-            s.settle(3).await;
-            pause(3_000).await;
-            s.set_clock(1, 3_600_000);
-            s.restart(1, true).await;
-            pause(5_000).await;
-            s.set_clock(1, 0);
-            send(&s, 0, DATA, "SET key value").await;
-            send(&s, 0, DATA, "DEL key").await;
-            pause(20_000).await;
-            s.at(0, async |node, _| node.store().stats().keys).await
-        })
-    };
-    assert_eq!([None, Some(Mutation::AwaitPresent)].map(records), [0, 1]);
-}
-
-/// Daemon 3 runs scripts on hashes of its neighbour 0 without a pause, while that one learns that the hashes are outdated.
-#[test]
-fn c2_a_script_that_has_read_an_outdated_key_does_not_bring_it_back() {
-    const TOUCH: &str = "for _,key in ipairs(KEYS) do if redis.call('exists',key)==1 then redis.call('hincrby',key,'count',1) end end";
-    let old_values = |mutation, offset_ms| {
-        let tune: fn(&mut NodeOptions) = |options| options.hints.age_max = Duration::from_secs(3);
-        let plan = Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, tune: Some(tune), ..scripted(mutation) };
-        play(&plan, async move |s| {
-            lock(&s.world.budgets).extend([1, 2, 4, 5].map(|daemon| (daemon, (64 << 10, 1 << 20))));
-            s.settle_with_slots().await;
-            let keys = Vec::from_iter((0..16).map(|key| format!("hash{key}")));
-            let write = async |value| {
-                for key in &keys {
-                    send(&s, 1, CACHE, &format!("HSET {key} field {value}")).await;
-                }
-            };
-            let cut = |is_cut| {
-                for (one, other) in [0, 3].into_iter().flat_map(|one| [1, 2, 4, 5].map(|other| (one, other))) {
-                    lock(&s.world.net).cut(one, other, is_cut);
-                    lock(&s.world.net).cut(other, one, is_cut);
-                }
-            };
-            write("old").await;
-            pause(1_000).await;
-            cut(true);
-            pause(15_000).await;
-            write("new").await;
-            pause(2_500).await;
-            displace(&s, 1).await;
-            pause(8_000).await;
-            s.set_delay([0, 3], Duration::from_millis(100));
-            cut(false);
-            pause(offset_ms).await;
-            for _ in 0..25 {
-                send(&s, 3, CACHE, &format!("EVAL \"{TOUCH}\" {} {}", keys.len(), keys.join(" "))).await;
-            }
-            pause(3_000).await;
-            let mut count = 0;
-            for key in &keys {
-                count += usize::from(send(&s, 0, CACHE, &format!("HGET {key} field")).await == "old");
-            }
-            count
-        })
-    };
-    // The home is locked for about half of a script's 400 ms, so the eviction meets a lock at one of these offsets.
-    let offsets_ms = [200, 0];
-    assert!(offsets_ms.into_iter().any(|offset_ms| old_values(Some(Mutation::EvictDuringEdit), offset_ms) > 0));
-    assert_eq!(offsets_ms.map(|offset_ms| old_values(None, offset_ms)), [0, 0]);
-}
-
-/// Daemon 2 has a slow disk, so it lapses again every second. That ends each stream while it compares its cache.
-#[test]
-fn c2_a_daemon_that_lapses_again_while_it_catches_up_keeps_receiving() {
-    let last_write = |mutation| {
-        let tune: fn(&mut NodeOptions) = |options| options.hints.age_max = Duration::from_millis(300);
-        play(&Plan { cluster_file: CLUSTER_FILE, tune: Some(tune), ..scripted(mutation) }, async |s| {
-            s.settle(3).await;
-            lock(&s.world.disks)[2].store.slow_syncs(Duration::from_millis(400));
-            for round in 0..400 {
-                send(&s, round % 2, [CACHE, DATA, DATA][round % 3], &format!("SET key{} {round}", round % 50)).await;
-                pause(50).await;
-            }
-            lock(&s.world.disks)[2].store.slow_syncs(Duration::ZERO);
-            pause(5_000).await;
-            send(&s, 0, DATA, "SET last arrived").await;
-            pause(5_000).await;
-            send(&s, 2, DATA, "GET last").await
-        })
-    };
-    assert_eq!(last_write(None), "arrived");
-    assert_ne!(last_write(Some(Mutation::KeepCatchUp)), "arrived");
 }
 
 #[test]
@@ -230,7 +104,7 @@ fn c5_a_member_survives_a_delete_although_a_later_change_has_arrived_before_it()
 }
 
 /// Three regions of one daemon. Daemon 0 has budgets of 64 KiB for the cache and 1 MiB for durable data.
-fn with_small_daemon<T: 'static>(mutation: Option<Mutation>, script: impl AsyncFnOnce(&Scenario) -> T + 'static) -> T {
+pub(crate) fn with_small_daemon<T: 'static>(mutation: Option<Mutation>, script: impl AsyncFnOnce(&Scenario) -> T + 'static) -> T {
     play(&Plan { cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
         lock(&s.world.budgets).insert(0, (64 << 10, 1 << 20));
         s.settle(3).await;
@@ -244,7 +118,7 @@ pub(crate) async fn send(s: &Scenario, daemon: usize, database: u32, command: &s
 }
 
 /// Writes values of 10 KB, and returns how many were accepted.
-async fn fill(s: &Scenario, daemon: usize, database: u32, keys: std::ops::Range<usize>, options: &str) -> usize {
+pub(crate) async fn fill(s: &Scenario, daemon: usize, database: u32, keys: std::ops::Range<usize>, options: &str) -> usize {
     let mut accepted = 0;
     for key in keys {
         accepted += usize::from(send(s, daemon, database, &format!("SET fill{key} {} {options}", "x".repeat(10_000))).await == "OK");
@@ -252,283 +126,9 @@ async fn fill(s: &Scenario, daemon: usize, database: u32, keys: std::ops::Range<
     accepted
 }
 
-/// Evicts everything from the small caches. Each new value is written twice, because one that is never used displaces none that was.
-async fn displace(s: &Scenario, daemon: usize) {
-    for key in 0..80 {
-        for _ in 0..2 {
-            fill(s, daemon, CACHE, key..key + 1, "").await;
-            pause(10).await;
-        }
-    }
-}
-
-/// Evicts everything at daemon 0.
-async fn turn_over(s: &Scenario) {
-    pause(2_500).await;
-    displace(s, 0).await;
-    pause(2_500).await;
-}
-
-async fn http(s: &Scenario, daemon: usize, path: &str, body: &str) -> String {
+pub(crate) async fn http(s: &Scenario, daemon: usize, path: &str, body: &str) -> String {
     let response = s.ask(daemon, if body.is_empty() { Method::GET } else { Method::POST }, path, &[], body).await;
     if response.status.is_success() { String::from_utf8_lossy(&response.body).into_owned() } else { response.status.as_u16().to_string() }
-}
-
-#[test]
-fn c1_an_evicted_http_set_or_counter_is_whole_or_missing_and_a_removal_from_it_takes_effect() {
-    with_small_daemon(None, async |s| {
-        for set in ["grown", "shrunk"] {
-            http(s, 1, &format!("/v1/sets/cache/{set}"), r#"{"add": ["old", "gone"]}"#).await;
-        }
-        http(s, 1, "/v1/counters/cache/count", r#"{"add": 100}"#).await;
-        turn_over(s).await;
-        assert_eq!(http(s, 0, "/v1/sets/cache/grown", "").await, "404");
-        http(s, 2, "/v1/sets/cache/grown", r#"{"add": ["new"]}"#).await;
-        http(s, 2, "/v1/counters/cache/count", r#"{"add": 1}"#).await;
-        http(s, 0, "/v1/sets/cache/shrunk", r#"{"remove": ["gone"]}"#).await;
-        pause(1_000).await;
-        for (path, whole) in [("/v1/sets/cache/grown", "old"), ("/v1/counters/cache/count", "101")] {
-            let evicted = http(s, 0, path, "").await;
-            assert!(evicted == "404" || evicted.contains(whole), "{evicted}");
-            assert!(http(s, 1, path, "").await.contains(whole));
-        }
-        assert!(!http(s, 1, "/v1/sets/cache/shrunk", "").await.contains("gone"));
-    });
-}
-
-#[test]
-fn c1_a_late_write_does_not_replace_a_newer_one_that_was_evicted() {
-    let served = |mutation| {
-        with_small_daemon(mutation, async |s| {
-            s.cut(2, true);
-            send(s, 2, CACHE, "SET page old").await;
-            pause(200).await;
-            send(s, 1, CACHE, "SET page new").await;
-            turn_over(s).await;
-            // Daemon 2 still does not hear from the later writer.
-            lock(&s.world.net).cut(0, 2, false);
-            lock(&s.world.net).cut(2, 0, false);
-            pause(8_000).await;
-            send(s, 0, CACHE, "GET page").await
-        })
-    };
-    assert_eq!([None, Some(Mutation::IgnoreLosses)].map(served), ["nil", "old"]);
-}
-
-#[test]
-fn c2_a_write_that_is_evicted_before_it_is_sent_invalidates_the_older_value() {
-    let served = |mutation| {
-        with_small_daemon(mutation, async |s| {
-            send(s, 0, CACHE, "SET page old").await;
-            pause(1_000).await;
-            s.cut(2, true);
-            // What was sent before the connection timed out would be retransmitted.
-            pause(15_000).await;
-            send(s, 0, CACHE, "SET page new").await;
-            turn_over(s).await;
-            s.cut(2, false);
-            pause(8_000).await;
-            send(s, 2, CACHE, "GET page").await
-        })
-    };
-    assert_eq!([None, Some(Mutation::SkipLostWrites)].map(served), ["nil", "old"]);
-}
-
-#[test]
-fn c2_an_http_removal_takes_effect_although_the_region_has_begun_the_set_again() {
-    with_small_daemon(None, async |s| {
-        let changes = [r#"{"remove": ["gone"]}"#, r#"{"add": ["new"], "remove": ["gone"]}"#];
-        for set in 0..changes.len() {
-            http(s, 1, &format!("/v1/sets/cache/{set}"), r#"{"add": ["old", "gone"]}"#).await;
-        }
-        turn_over(s).await;
-        for (set, change) in changes.into_iter().enumerate() {
-            let path = format!("/v1/sets/cache/{set}");
-            http(s, 0, &path, r#"{"add": ["gone", "new"]}"#).await;
-            pause(500).await;
-            http(s, 0, &path, change).await;
-            pause(500).await;
-            assert_eq!(http(s, 1, &path, "").await.trim(), r#"{"members":["new"]}"#, "after {change}");
-        }
-    });
-}
-
-#[test]
-fn c1_a_daemon_that_is_no_replica_does_not_serve_its_own_write_once_the_replica_has_evicted_a_later_one() {
-    let old_values = |mutation| {
-        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
-            lock(&s.world.budgets).insert(0, (64 << 10, 1 << 20));
-            s.settle_with_slots().await;
-            // Daemon 3 keeps its writes for the member that is away. Its neighbour 0 is the replica of half of them.
-            s.stop(2).await;
-            for (daemon, value) in [(3, "old"), (1, "new")] {
-                for key in 0..40 {
-                    s.put(daemon, &format!("cache/key{key}"), value).await;
-                }
-                pause(2_500).await;
-            }
-            displace(&s, 0).await;
-            pause(2_500).await;
-            let mut count = 0;
-            for key in 0..40 {
-                count += usize::from(s.value(3, &format!("cache/key{key}")).await == "old");
-            }
-            count
-        })
-    };
-    assert_eq!(old_values(None), 0);
-    assert!(old_values(Some(Mutation::ServeLostWrites)) > 0);
-}
-
-/// Daemon 0 is the replica of half of the sets, and evicts each a few milliseconds after its neighbour 3 has begun it.
-#[test]
-fn c2_a_removal_at_a_daemon_that_is_no_replica_takes_effect_although_the_replica_has_just_evicted_the_set() {
-    let survivors = |mutation| {
-        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
-            lock(&s.world.budgets).insert(0, (64 << 10, 1 << 20));
-            s.settle_with_slots().await;
-            let filling = format!(r#"{{"set": {{"field": "{}"}}}}"#, "x".repeat(10_000));
-            let mut count = 0;
-            for set in 0..8 {
-                let path = format!("/v1/sets/cache/{set}");
-                http(&s, 3, &path, r#"{"add": ["own"]}"#).await;
-                http(&s, 0, &path, r#"{"add": ["gone"]}"#).await;
-                for map in (0..30).flat_map(|map| [map; 2]) {
-                    http(&s, 0, &format!("/v1/maps/cache/{set}.{map}"), &filling).await;
-                }
-                pause(50).await;
-                http(&s, 3, &path, r#"{"remove": ["gone"]}"#).await;
-                pause(1_000).await;
-                count += usize::from(http(&s, 1, &path, "").await.contains("gone"));
-            }
-            count
-        })
-    };
-    assert_eq!(survivors(None), 0);
-    assert!(survivors(Some(Mutation::ServeLostWrites)) > 0);
-}
-
-#[test]
-fn c1_a_daemon_that_is_no_replica_stores_the_whole_map_that_it_changes() {
-    let partial_maps = |mutation| {
-        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
-            s.settle_with_slots().await;
-            let paths = Vec::from_iter((0..12).map(|map| format!("/v1/maps/cache/{map}")));
-            for (daemon, field) in [(3, "own"), (1, "other"), (3, "own")] {
-                for path in &paths {
-                    http(&s, daemon, path, &format!(r#"{{"set": {{"{field}": 1}}}}"#)).await;
-                }
-                pause(1_000).await;
-            }
-            // Alone and without its read copies, it serves what it stores.
-            s.stop(3).await;
-            s.cut(3, true);
-            s.restart(3, true).await;
-            pause(15_000).await;
-            let mut count = 0;
-            for path in &paths {
-                let map = http(&s, 3, path, "").await;
-                count += usize::from(map.contains("own") && !map.contains("other"));
-            }
-            count
-        })
-    };
-    assert_eq!(partial_maps(None), 0);
-    assert!(partial_maps(Some(Mutation::StoreOwnPart)) > 0);
-}
-
-#[test]
-fn c2_every_command_that_misses_an_evicted_key_invalidates_it_elsewhere_and_an_addition_does_not() {
-    with_small_daemon(None, async |s| {
-        let cases = [
-            ("SET a old", "SET a new XX", "GET a", "nil"),
-            ("SET b old", "GETEX b PX 1", "GET b", "nil"),
-            ("SET c old", "RENAME c other", "GET c", "nil"),
-            ("ZADD d 1 old", "ZREMRANGEBYSCORE d 0 5", "ZCARD d", "0"),
-            ("SADD e old", "SMOVE e other old", "SCARD e", "0"),
-            ("HSET f old 1", "HSET f new 1; HDEL f old", "HKEYS f", "[new]"),
-            ("HSET g old 1", "HSET g old 2 new 1; HDEL g old", "HKEYS g", "[new]"),
-            ("SADD h old", "SADD h new", "SCARD h", "2"),
-            ("HINCRBY i count 5", "HSET i count 0", "HGET i count", "0"),
-            ("SET j old", "HSET j new 1", "TYPE j", "hash"),
-        ];
-        for (create, ..) in cases {
-            send(s, 1, CACHE, create).await;
-        }
-        turn_over(s).await;
-        for (_, commands, read, expected) in cases {
-            for command in commands.split("; ") {
-                send(s, 0, CACHE, command).await;
-                pause(300).await;
-            }
-            assert_eq!(send(s, 1, CACHE, read).await, expected, "after {commands}");
-        }
-    });
-}
-
-/// Daemon 3 takes over from its neighbour 0, which has evicted everything. The other regions have not.
-#[test]
-fn c2_a_removal_at_a_new_replica_takes_effect_although_the_old_one_had_evicted_the_key() {
-    let survivors = |mutation| {
-        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
-            lock(&s.world.budgets).insert(0, (64 << 10, 1 << 20));
-            s.settle_with_slots().await;
-            for key in 0..20 {
-                send(&s, 1, CACHE, &format!("SADD set{key} old")).await;
-            }
-            pause(2_500).await;
-            displace(&s, 0).await;
-            pause(2_500).await;
-            let leaving = s.world.shape.nodes[0].node;
-            s.at(0, async move |node, _| node.departure(leaving, DepartureOrder::Begin).await).await.expect("it begins");
-            let epoch = async || s.at(3, async |node, _| node.status().placement.epoch_eventual).await;
-            let first_epoch = epoch().await;
-            while epoch().await == first_epoch {
-                pause(50).await;
-            }
-            let mut count = 0;
-            for key in 0..20 {
-                send(&s, 3, CACHE, &format!("SREM set{key} old")).await;
-                pause(300).await;
-                count += usize::from(send(&s, 1, CACHE, &format!("SCARD set{key}")).await != "0");
-            }
-            count
-        })
-    };
-    assert_eq!(survivors(None), 0);
-    assert!(survivors(Some(Mutation::MoveWithoutLosses)) > 0);
-}
-
-#[test]
-fn c2_a_restart_keeps_the_cache_warm_and_a_value_that_is_too_large_for_a_region_is_a_miss_there() {
-    with_small_daemon(None, async |s| {
-        s.put(1, "cache/page", "old").await;
-        pause(500).await;
-        s.stop(0).await;
-        s.restart(0, true).await;
-        s.settle(3).await;
-        assert_eq!(s.value(0, "cache/page").await, "old");
-        s.put(1, "cache/page", &"x".repeat(100_000)).await;
-        pause(100).await;
-        s.put(1, "cache/next", "new").await;
-        pause(2_000).await;
-        assert_eq!([s.value(0, "cache/page").await, s.value(0, "cache/next").await], ["404", "new"]);
-    });
-}
-
-#[test]
-fn c5_deleting_an_evicted_set_removes_the_members_that_its_region_had_received_and_no_others() {
-    with_small_daemon(None, async |s| {
-        send(s, 1, CACHE, "SADD tag received").await;
-        pause(1_000).await;
-        s.cut(0, true);
-        send(s, 1, CACHE, "SADD tag unseen").await;
-        turn_over(s).await;
-        assert_eq!(send(s, 0, CACHE, "DEL tag").await, "0");
-        s.cut(0, false);
-        pause(8_000).await;
-        assert_eq!(send(s, 2, CACHE, "SMEMBERS tag").await, "[unseen]");
-    });
 }
 
 #[test]
@@ -637,7 +237,7 @@ fn c7_a_map_that_a_partitioned_region_kept_alive_returns_whole_and_can_be_extend
 }
 
 #[test]
-fn c1_a_map_or_counter_that_two_regions_began_at_once_expires_as_a_whole() {
+fn c2_a_map_or_counter_that_two_regions_began_at_once_expires_as_a_whole() {
     with_small_daemon(None, async |s| {
         let write = async |daemon: usize, ttl: u32| {
             for ns in ["cache", "data"] {

@@ -4,6 +4,7 @@ mod abandoned_locks;
 mod accidents;
 mod cache_engine;
 mod contention;
+mod evictions;
 mod fences;
 mod former_members;
 mod full_caches;
@@ -228,7 +229,7 @@ fn e2_a_remove_that_comes_before_its_add_and_is_not_followed_up_is_caught() {
 }
 
 /// A daemon loses power just after it has replicated an unsynced add, and makes a different add after its restart. Only daemon 1 has the
-/// first, and revalidation cannot fetch it from there in time.
+/// first, and the recovery cannot fetch it from there in time.
 #[test]
 fn e3_reusing_dots_that_peers_may_have_seen_is_caught() {
     let faults = [
@@ -239,7 +240,7 @@ fn e3_reusing_dots_that_peers_may_have_seen_is_caught() {
     ];
     let add = |millis, member| ScriptedRequest { ns: "cache", ..ask(millis, 0, false, update(&[member], &[])) };
     let lines = [add(100, "synced"), add(2_000, "lost"), add(6_000, "kept")];
-    assert_eq!(first_violation(Mutation::ReuseLife, &faults, &lines, without_repair), Some(ViolationKind::Contradiction));
+    assert_eq!(first_violation(Mutation::ReuseLife, &faults, &lines, without_repair), Some(ViolationKind::Divergence));
 }
 
 #[test]

@@ -208,15 +208,13 @@ fn flushed_keys_seen(mutation: Option<Mutation>) -> BTreeSet<String> {
         s.settle(DAEMONS).await;
         let seen = join_all((0..DAEMONS).map(|daemon| replies(&s, daemon, "EXISTS string# unseen#"))).await;
         if mutation.is_none() {
-            // A cache that has crashed may have a miss instead (C1).
-            let intact = |daemon| if FAR.contains(&daemon) { &[DATA][..] } else { &DATABASES };
             for daemon in 0..DAEMONS {
-                assert_eq!(Vec::from_iter(replies_of(&s, daemon, intact(daemon), "SMEMBERS set#").await), ["[new]"]);
+                assert_eq!(Vec::from_iter(replies_of(&s, daemon, &DATABASES, "SMEMBERS set#").await), ["[new]"]);
                 expect(&s, daemon, "SISMEMBER set# old", "0").await;
             }
             pause_for_collection().await;
             for daemon in 0..DAEMONS {
-                assert_eq!(Vec::from_iter(replies_of(&s, daemon, intact(daemon), "DBSIZE").await), [KEYS.to_string()]);
+                assert_eq!(Vec::from_iter(replies_of(&s, daemon, &DATABASES, "DBSIZE").await), [KEYS.to_string()]);
             }
         }
         seen.into_iter().flatten().collect()

@@ -101,10 +101,9 @@ fn c8_a_value_reaches_only_the_regions_that_hold_its_key_and_any_region_can_inva
         assert_eq!([get(0, "page3").await, get(0, "page4").await], [Reply::Nil, Reply::Nil]);
 
         pause(20_000).await;
-        for daemon in [2, 5] {
-            let keys = s.at(daemon, async |node, _| isochrone_edge::Operator::status(&node).store.keys).await;
-            assert!(keys <= 2, "the stubs are gone, but daemon {daemon} has {keys} keys");
-        }
+        assert_eq!(send(&s, 2, "KEYS page*").await, send(&s, 0, "KEYS page*").await);
+        assert_eq!(send(&s, 2, "EXPIRE page8 900").await.to_string(), "1");
+        assert_eq!(send(&s, 2, "APPEND page9 x").await.to_string(), "20001");
         send_all(&s, 2, ["DEL page5", "PEXPIRE page6 1", "GETDEL page7"].map(str::to_owned)).await;
         pause(1_000).await;
         for key in ["page5", "page6", "page7"] {
@@ -132,6 +131,21 @@ fn c8_a_region_that_returns_after_a_partition_replaces_its_outdated_values_and_f
     });
 }
 
+#[test]
+fn c8_a_region_keeps_its_values_while_one_of_its_daemons_is_stopped() {
+    let misses = |mutation| {
+        play(&keys_only(mutation), async |s| {
+            s.settle_with_slots().await;
+            send_all(&s, 0, (0..20).map(|key| format!("SET session{key} {}", noise(key, 500)))).await;
+            pause(1_000).await;
+            s.stop(3).await;
+            send_all(&s, 0, (0..20).map(|key| format!("GET session{key}"))).await.iter().filter(|reply| **reply == Reply::Nil).count()
+        })
+    };
+    assert_eq!(misses(None), 0);
+    assert!(misses(Some(Mutation::StandInWithoutBytes)) > 0);
+}
+
 /// Every region reads one key all the time, and fills it with a value of its own after a miss. Returns the number of fills.
 fn fills_of_a_hot_key(read: &'static str, mutation: Option<Mutation>) -> usize {
     play(&keys_only(mutation), async move |s| {
@@ -155,9 +169,9 @@ fn fills_of_a_hot_key(read: &'static str, mutation: Option<Mutation>) -> usize {
 fn c8_regions_that_fill_the_same_key_do_not_keep_invalidating_each_other() {
     let fills = fills_of_a_hot_key("GET hot", None);
     assert!(fills <= 3 * REGIONS, "{fills}");
-    // A miss of GETEX invalidates the key in the other regions.
+
     let fills = fills_of_a_hot_key("GETEX hot EX 600", None);
-    assert!(fills <= 5 * REGIONS, "{fills}");
+    assert!(fills <= 3 * REGIONS, "{fills}");
     let with_bug = fills_of_a_hot_key("GET hot", Some(Mutation::AnnounceToHolders));
     assert!(with_bug > 10 * REGIONS, "{with_bug}");
 }

@@ -8,6 +8,7 @@ const SYNC_MS_SLOW: f64 = 10.0;
 const SYNC_MS_MAX: f64 = 100.0;
 const BYTES_PER_SECOND_MIN: u64 = 20 << 20;
 const FREE_BYTES_MIN: u64 = 256 << 20;
+const CACHE_BUDGET_RATIO_MAX: u64 = 2;
 
 pub(super) fn descriptors(cluster: &ExaminedCluster) -> CheckOutcome {
     let least = cluster.machines().filter_map(|(_, machine)| machine.descriptors_max).min();
@@ -98,6 +99,21 @@ pub(super) fn disks(cluster: &ExaminedCluster) -> CheckOutcome {
             let description = format!("the store holds {} of {}", bytes(report.disk_bytes), bytes(report.disk_bytes_max));
             outcome.add(Warning, &name, description, "Delete keys, or raise store.disk_bytes.");
         }
+    }
+    outcome
+}
+
+/// Replicas evict together, so the smallest budget for a slot bounds what all of them hold (C2).
+pub(super) fn cache_budgets(cluster: &ExaminedCluster) -> CheckOutcome {
+    let budgets = || cluster.reports().filter_map(|(name, report)| Some((name, report.region_cache_bytes?)));
+    let largest = budgets().max_by_key(|(_, budget)| *budget);
+    let mut outcome =
+        CheckOutcome::new("caches", largest.is_some().then(|| "the budgets match the daemons' shares of the keys".to_owned()));
+    let Some((largest_name, largest)) = largest else { return outcome };
+    for (name, budget) in budgets().filter(|(_, budget)| *budget < largest / CACHE_BUDGET_RATIO_MAX) {
+        let description =
+            format!("its budget is enough for a regional cache of {}, and that of {largest_name} for {}", bytes(budget), bytes(largest));
+        outcome.add(Warning, &name, description, "Raise its store.evictable_bytes: a key that it evicts is evicted in all regions.");
     }
     outcome
 }

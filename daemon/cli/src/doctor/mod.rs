@@ -93,6 +93,7 @@ fn run_checks(examined: &ExaminedCluster, now: WallMicros) -> Vec<CheckOutcome> 
         machines::buffers(examined),
         machines::memory(examined),
         machines::disks(examined),
+        machines::cache_budgets(examined),
         backups::backups(examined, now),
     ]
 }

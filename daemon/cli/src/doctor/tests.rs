@@ -56,6 +56,7 @@ fn each_fault_is_found_once_and_none_in_a_healthy_cluster() {
         ("/c/machine/is_volatile", json!(true), "Problem disks c"),
         ("/c/machine/free_bytes", json!(1000), "Problem disks c"),
         ("/c/disk_bytes", json!(8500), "Warning disks c"),
+        ("/c/region_cache_bytes", json!(1000), "Warning caches c"),
     ] {
         let found = findings(&[(place, value)]);
         assert!(found.len() == 1 && found[0].starts_with(expected), "{place}: {found:?}");

@@ -24,6 +24,7 @@ pub enum ChangeKind {
 pub struct WatchEvent {
     key: Key,
     version: Version,
+    is_eviction: bool,
     happened: ChangeKind,
     cursor: Arc<str>,
     with_value: OnceLock<Bytes>,
@@ -34,7 +35,19 @@ impl WatchEvent {
     /// Creates an event. `cursor` resumes a watch after it.
     #[must_use]
     pub const fn new(key: Key, version: Version, happened: ChangeKind, cursor: Arc<str>) -> Self {
-        Self { key, version, happened, cursor, with_value: OnceLock::new(), without: OnceLock::new() }
+        Self { key, version, happened, is_eviction: false, cursor, with_value: OnceLock::new(), without: OnceLock::new() }
+    }
+
+    /// Creates the event for a key that a cache has evicted. Its kind is [`ChangeKind::Delete`].
+    #[must_use]
+    pub fn eviction(key: Key, version: Version, cursor: Arc<str>) -> Self {
+        Self { is_eviction: true, ..Self::new(key, version, ChangeKind::Delete, cursor) }
+    }
+
+    /// Whether the key was evicted, and not deleted by a client.
+    #[must_use]
+    pub const fn is_eviction(&self) -> bool {
+        self.is_eviction
     }
 
     /// The key.

@@ -4,7 +4,7 @@
 pub(crate) const SCOPED_KEYS: u32 = 2;
 /// The first cluster format with Redis objects and flush times.
 pub(crate) const REDIS_OBJECTS: u32 = 3;
-/// The first cluster format with the messages and object parts of the C rules.
+/// The first cluster format with the messages and object parts of rules C3 to C7.
 pub(crate) const CACHE_RULES: u32 = 4;
 /// The first cluster format in which evictable keys are stored in cache files.
 pub(crate) const CACHE_FILES: u32 = 5;
@@ -14,5 +14,7 @@ pub(crate) const SMALL_WRITES: u32 = 6;
 pub(crate) const REDIS_LISTS: u32 = 7;
 /// The first cluster format with the namespaces of the default Redis databases 1 to 15.
 pub(crate) const CACHE_DATABASES: u32 = 8;
+/// The first cluster format with replicated evictions.
+pub(crate) const EVICTIONS: u32 = 8;
 /// The highest cluster format that this build can write.
 pub(crate) const FORMAT_MAX: u32 = 8;

@@ -14,7 +14,7 @@ use isochrone_config::Problems;
 use isochrone_council::ClusterFile;
 use isochrone_council::Council;
 use isochrone_council::Member;
-use isochrone_gossip::Mesh;
+use isochrone_gossip::{LinkState, Mesh};
 use isochrone_ident::ClusterName;
 use isochrone_ident::NodeId;
 use isochrone_ident::Slot;
@@ -84,7 +84,7 @@ impl LocalNode {
         self.me.node
     }
 
-    /// Whether every member understands the messages and states of the C rules.
+    /// Whether every member understands the messages and states of rules C3 to C7.
     pub(crate) fn has_cache_rules(&self) -> bool {
         self.has_format(super::format::CACHE_RULES)
     }
@@ -96,6 +96,17 @@ impl LocalNode {
     /// The same, unless a simulation has planted `bug`.
     pub(crate) fn has_cache_rule(&self, bug: Mutation) -> bool {
         self.has_cache_rules() && !self.options.has_planted_bug(bug)
+    }
+
+    /// Whether every member replicates its evictions (C2).
+    pub(crate) fn replicates_evictions(&self) -> bool {
+        self.has_format(super::format::EVICTIONS)
+    }
+
+    /// Whether a daemon is this one, or is connected and has sent something recently.
+    pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
+        node == self.id()
+            || (self.mesh.is_connected(node) && self.mesh.peers().get(node).is_some_and(|peer| peer.link.state != LinkState::Silent))
     }
 
     /// Whether the council lists this node as a member.

@@ -37,6 +37,12 @@ impl WriteStamps {
         Version { hlc, node: self.node, incarnation: self.incarnation }
     }
 
+    /// Like [`Self::issue`], for a write that no client makes. It does not read the wall clock, which may not have been checked yet (E4).
+    pub(crate) fn issue_after(&self, earlier: Hlc) -> Version {
+        let _ = self.observe(earlier, earlier.wall());
+        self.issue(WallMicros(0))
+    }
+
     /// Issues a version that needs no [`Self::settle`]: its write is not logged, or is committed together with an earlier one.
     pub(crate) fn issue_untracked(&self, now: WallMicros) -> Version {
         Version { hlc: self.lock().clock.tick(now), node: self.node, incarnation: self.incarnation }

@@ -1,10 +1,10 @@
 //! Replication watermarks: up to which time all members' writes have arrived here, and up to which time they are stable (E7).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use isochrone_gossip::Call;
@@ -34,8 +34,10 @@ pub(crate) struct MemberWatermarks {
     pub(crate) promised: AtomicU64,
     /// The highest promise that this node has made in any run. After a start, `promised` is only an upper bound of it.
     pub(crate) delivered: AtomicU64,
-    /// The cache may lack writes after this time, until it has been revalidated (C2).
+    /// The cache may lack writes after this time, until it has recovered (C10).
     pub(crate) verified_through: AtomicU64,
+    /// The stable time at the start of each pull that is in flight.
+    pub(crate) pulls: Mutex<Vec<Weak<Hlc>>>,
     /// Notified whenever a member's watermarks are updated.
     pub(crate) heard: watch::Sender<()>,
     /// When the heartbeats of each member were last requested.
@@ -59,7 +61,7 @@ impl MemberWatermarks {
         Hlc(self.heard_from_all.load(Ordering::Acquire))
     }
 
-    /// The same, but no later than the time since which the cache may have missed writes (C2).
+    /// The same, but no later than the time since which the cache may have missed writes (C10).
     pub(crate) fn current_through(&self) -> Hlc {
         self.complete_through().min(Hlc(self.verified_through.load(Ordering::Acquire)))
     }
@@ -96,6 +98,20 @@ impl MemberWatermarks {
     /// Every replica has the writes that this node accepted up to this time. No replica has dropped a later tombstone (E7).
     pub(crate) fn delivered_through(&self) -> Hlc {
         Hlc(self.delivered.load(Ordering::Acquire))
+    }
+
+    /// Keeps the cache's tombstones that a peer may lack until the result is dropped. Call it before requesting states (E7).
+    pub(crate) fn hold_tombstones(&self) -> Arc<Hlc> {
+        let mut pulls = lock(&self.pulls);
+        let hold = Arc::new(self.stable());
+        pulls.retain(|pull| pull.strong_count() > 0);
+        pulls.push(Arc::downgrade(&hold));
+        hold
+    }
+
+    /// The time up to which the cache may collect its tombstones.
+    pub(crate) fn collectable_through(&self) -> Hlc {
+        lock(&self.pulls).iter().filter_map(Weak::upgrade).map(|stable| *stable).fold(self.settled(), Hlc::min)
     }
 
     /// The settled time: no state that lacks a write up to it can still arrive (R2).

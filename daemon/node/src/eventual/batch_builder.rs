@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use isochrone_ident::{Hlc, NodeId, Slot, Version};
-use isochrone_replica::internal::{Loss, ObjectChanges, announcement, has_several_lives};
-use isochrone_replica::{Causes, Record, RedisObject, Sequence, is_object_version};
+use isochrone_replica::internal::{ObjectChanges, has_several_lives};
+use isochrone_replica::{Causes, Record, RedisObject, Sequence};
 use isochrone_store::internal::ReplicaStore;
 use isochrone_store::{Logged, RequestKey, Store};
 
@@ -60,9 +60,10 @@ impl<'a> BatchBuilder<'a> {
         // After the page, so that the view is no older than any write in it (N2).
         let view = local.view.load_full();
         let is_needed = |logged: &Logged, peer| !view.is_removed(&logged.ns) && view.receives_writes(peer, &logged.ns, logged.slot);
-        let mut unsent: BTreeMap<RecordName, Vec<Version>> = BTreeMap::new();
+        // The first and the last version of each key.
+        let mut unsent: BTreeMap<RecordName, [Version; 2]> = BTreeMap::new();
         for logged in page.operations.iter().filter(|logged| logged.delta.is_none() && is_needed(logged, self.peer)) {
-            unsent.entry(name_of(logged)).or_default().push(logged.version);
+            unsent.entry(name_of(logged)).or_insert([logged.version; 2])[1] = logged.version;
         }
         let mut gathered = GatheredBatch { through: sent, items: Vec::new(), answers: Vec::new() };
         let mut causes = BTreeMap::new();
@@ -83,9 +84,9 @@ impl<'a> BatchBuilder<'a> {
             }
             let is_cache = view.is_evictable(&logged.ns) && local.has_cache_rules();
             let bodies = if logged.delta.is_some() {
-                self.delta_items(logged, is_cache, &mut causes)?
+                [None, self.delta_item(logged, &mut causes)?]
             } else if let Some(versions) = unsent.remove(&name) {
-                self.state_items(logged.slot, &name, &versions, is_cache)?
+                self.state_items(logged.slot, &name, versions, is_cache)?
             } else {
                 continue;
             };
@@ -99,39 +100,31 @@ impl<'a> BatchBuilder<'a> {
         Ok(gathered)
     }
 
-    fn loss(&self, slot: Slot) -> Loss {
-        Loss { through: self.log.store.lost_through(slot), settled: self.log.watermarks.settled() }
-    }
-
-    /// A logged delta. An invalidation precedes it if it was meant to remove what this cache has lost (C2).
-    fn delta_items(
+    fn delta_item(
         &self,
         logged: Logged,
-        is_cache: bool,
         causes: &mut BTreeMap<RecordName, Option<Arc<Causes>>>,
-    ) -> Result<[Option<ItemBody>; 2], ExchangeError> {
+    ) -> Result<Option<ItemBody>, ExchangeError> {
         let name = name_of(&logged);
-        let Logged { slot, ns, kind, key, version, delta: Some(delta), .. } = logged else { return Ok([None, None]) };
+        let Logged { slot, ns, kind, key, version, delta: Some(delta), .. } = logged else { return Ok(None) };
         let store = &self.log.store;
         if !causes.contains_key(&name) {
             causes.insert(name.clone(), store.causes(slot, &ns, kind, key.as_bytes())?);
         }
-        let missed = if is_cache { self.loss(slot).missed_by(&delta, || store.peek(slot, &ns, kind, key.as_bytes()).ok()?) } else { None };
-        let invalidation = missed.map(|at| ItemBody::Invalidate { node: self.log.local.id(), at });
-        Ok([invalidation, Some(ItemBody::Delta { version, delta, causes: causes[&name].clone() })])
+        Ok(Some(ItemBody::Delta { version, delta, causes: causes[&name].clone() }))
     }
 
-    /// The current state of a key, for its logged writes of these versions. An invalidation precedes it if it has lost one of them (C2).
+    /// The current state of a key, for its logged writes. An invalidation precedes it if a cache has forgotten one of them (C11).
     fn state_items(
         &mut self,
         slot: Slot,
         name: &RecordName,
-        versions: &[Version],
+        [first, last]: [Version; 2],
         is_cache: bool,
     ) -> Result<[Option<ItemBody>; 2], ExchangeError> {
         let (ns, kind, key) = name;
         let local = &self.log.local;
-        let last = versions.last().copied().unwrap_or_default();
+
         let was_sent = self.sent_objects.get(name).is_some_and(|sent| last.hlc <= *sent);
         if was_sent && !is_cache {
             return Ok([None, None]);
@@ -140,39 +133,25 @@ impl<'a> BatchBuilder<'a> {
         let read = if is_cache { Store::peek } else { Store::get };
         let record = read(&self.log.store, slot, ns, *kind, key.as_bytes())?;
         self.read_bytes += record.as_ref().map_or(0, Record::bytes);
-        let mut invalidation = None;
-        if is_cache && !local.options.has_planted_bug(Mutation::SkipLostWrites) {
-            let loss = self.loss(slot);
-            if let Some(lost) = versions.iter().filter(|version| loss.includes(**version, record.as_ref())).max() {
-                // An object's version may be that of another node's later write.
-                let node = if is_object_version(*lost) { local.id() } else { lost.node };
-                invalidation = Some(ItemBody::Invalidate { node, at: lost.hlc });
-                // More lost writes may follow in the log. The new state would hide that the peer lacks them, so it waits for its own entry.
-                if *lost == last {
-                    return Ok([invalidation, None]);
-                }
-            }
-        }
-        let Some(record) = record else { return Ok([invalidation, None]) };
-        // A cache may have lost the other parts of a counter.
+        let invalidate = |version: Version| ItemBody::Invalidate { node: version.node, at: version.hlc };
+        let Some(record) = record else {
+            let is_forgotten =
+                is_cache && self.log.needs_record(ns, *kind, last) && !local.options.has_planted_bug(Mutation::SkipLostWrites);
+            return Ok([is_forgotten.then(|| invalidate(last)), None]);
+        };
+        let invalidation =
+            (is_cache && self.log.may_have_forgotten(name, first.hlc, record.expires_at().is_some())).then(|| invalidate(first));
+        // The state of an evictable counter may include an eviction.
         let own_part = record.as_typed().filter(|typed| !is_cache && !has_several_lives(typed)).and_then(|typed| typed.part_of(local.id()));
         let body = match own_part {
             Some(delta) => ItemBody::Delta { version: last, delta, causes: record.causes },
             None => self.unsent_part(name, record, last),
         };
-        Ok([invalidation, Some(self.announced(slot, name, body))])
-    }
-
-    /// Replaces a whole value with its stub, if the peer's region is not known to use it (C8).
-    fn announced(&self, slot: Slot, name: &RecordName, body: ItemBody) -> ItemBody {
-        if let ItemBody::State(record) = &body
-            && self.log.announcements.withholds_value(&self.log.local, self.peer, slot, name)
-            && let Some(stub) = announcement(record)
-        {
-            metrics::counter!("isochrone_node_feed_announced_values_total").increment(1);
-            return ItemBody::State(stub);
-        }
-        body
+        let body = match body {
+            ItemBody::State(record) if is_cache => ItemBody::State(self.log.announcements.for_peer(local, self.peer, slot, name, record)),
+            body => body,
+        };
+        Ok([invalidation, Some(body)])
     }
 
     /// Reduces a large Redis object to what has changed since this stream last sent it, or since the peer certainly had it (R1).

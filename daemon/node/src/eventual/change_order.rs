@@ -1,4 +1,4 @@
-//! Keeps the changes of a large Redis object in the order of their replication stream (C1, C5).
+//! Keeps the changes of a large Redis object in the order of their replication stream (C2, C5).
 //!
 //! A stream's batches are committed concurrently, and one of them may wait for a pull. Changes claim all earlier writes of their sender. If
 //! they overtook those, the object would lack writes that its version includes, and a `DEL` would remove members that it never had.

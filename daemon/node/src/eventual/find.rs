@@ -15,9 +15,7 @@ use isochrone_command::{Level, Refusal, Source};
 use isochrone_config::{NamespaceSpec, Retention};
 use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, Region, Slot};
-use isochrone_replica::internal::oldest_write;
-use isochrone_replica::{Record, Session, supersedes};
-use isochrone_store::internal::ReplicaStore;
+use isochrone_replica::{Record, Session};
 use tokio::time::Instant;
 
 use super::copies::CopiedKey;
@@ -30,8 +28,6 @@ use crate::wire::{self, CopyRequest, ReadRequest, ReadResponse};
 
 /// How long a lagging replica waits to catch up before it queries other replicas, or responds to a peer with what it has.
 const CATCH_UP_WAIT: Duration = Duration::from_millis(50);
-/// A replica that lacks a younger write has probably not received it yet.
-const DELIVERY_MS: u64 = 250;
 
 /// A key to look up, its slot, and the requirements on the result.
 pub(crate) struct KeyLookup<'a> {
@@ -98,50 +94,12 @@ impl ReadPath {
             let own = self.undelivered_record(wanted)?;
             match self.query_replicas(view, wanted, true).await {
                 // It was delivered during the request, so the replica may have either not received it yet or already dropped its tombstone.
-                Ok(response) if response.record.is_none() && own.as_ref().is_some_and(|own| self.is_leftover(own)) => {}
-                Ok(response) if self.may_be_lost(wanted, own.as_ref(), &response) => {
-                    return Ok(Box::pin(self.merge_unless_lost(view, wanted, own, response)).await);
-                }
+                Ok(response) if response.record.is_none() && own.as_ref().is_some_and(|own| self.is_leftover(wanted, own)) => {}
+
                 Ok(response) => return Ok(self.merge_with_own_write(own, response)),
                 Err(detail) => return self.without_replica(wanted, detail.to_string()),
             }
         }
-    }
-
-    /// Whether a cache's replica lacks the oldest contents of this daemon's own record. A value gets time to arrive. Other kinds do not,
-    /// because a removal that acts on the own record would miss what the replica has lost (C2).
-    fn may_be_lost(&self, wanted: &KeyLookup<'_>, own: Option<&Record>, response: &ReadResponse) -> bool {
-        let is_overdue = |oldest: Hlc| oldest.wall().plus_millis(DELIVERY_MS) < self.local.now();
-        self.oldest_missing(wanted, own, response).is_some_and(|oldest| wanted.kind != Kind::Value || is_overdue(oldest))
-    }
-
-    /// In a cache, the time of the oldest contents that `own` would add to a replica's state, if they are older than that state.
-    pub(super) fn oldest_missing(&self, wanted: &KeyLookup<'_>, own: Option<&Record>, response: &ReadResponse) -> Option<Hlc> {
-        if wanted.spec.keeping != Retention::Evictable || !self.local.has_cache_rule(Mutation::ServeLostWrites) {
-            return None;
-        }
-        let oldest = oldest_write(own?)?;
-        let Some(theirs) = &response.record else { return Some(oldest) };
-        let replaces_own = wanted.kind == Kind::Value && supersedes(theirs.version, own?.version);
-        (!replaces_own && oldest_write(theirs).is_none_or(|theirs| oldest < theirs)).then_some(oldest)
-    }
-
-    /// If the replica has evicted what this daemon wrote, it may have evicted later writes too. The own record must then go (C1).
-    async fn merge_unless_lost(
-        &self,
-        view: &ClusterView,
-        wanted: &KeyLookup<'_>,
-        own: Option<Record>,
-        response: ReadResponse,
-    ) -> FoundState {
-        self.states.adopt_replicas_loss(view, wanted.ns, wanted.slot, wanted.deadline).await;
-        let Some(oldest) = own.as_ref().and_then(oldest_write).filter(|oldest| *oldest <= self.store.lost_through(wanted.slot)) else {
-            return self.merge_with_own_write(own, response);
-        };
-        if let Err(reason) = self.states.evict(&[((wanted.ns.clone(), wanted.kind, wanted.key.clone()), oldest)]).await {
-            tracing::debug!(%reason, "cannot evict an outdated record");
-        }
-        self.merge_with_own_write(None, response)
     }
 
     /// Waits for a restarted daemon to catch up (C3). It may learn meanwhile that the slot has moved away.
@@ -153,13 +111,14 @@ impl ReadPath {
 
     /// The local record of a key that this node does not replicate, if the replicas may not have it yet.
     pub(crate) fn undelivered_record(&self, wanted: &KeyLookup<'_>) -> Result<Option<Record>, Refusal> {
-        Ok(self.own_record(wanted)?.filter(|record| !self.is_leftover(record)))
+        Ok(self.own_record(wanted)?.filter(|record| !self.is_leftover(wanted, record)))
     }
 
     /// Whether a record on a non-replica is only waiting to be swept. It must not be served, because it may have been deleted since, and
-    /// the replicas may have dropped the tombstone (E7). Other kinds are exempt: replicas drop those only when they have expired.
-    fn is_leftover(&self, record: &Record) -> bool {
-        record.kind() == Kind::Value
+    /// the replicas may have dropped the tombstone (E7). Other kinds are exempt if they are durable: replicas drop those only when they have
+    /// expired.
+    pub(super) fn is_leftover(&self, wanted: &KeyLookup<'_>, record: &Record) -> bool {
+        (record.kind() == Kind::Value || wanted.spec.keeping == Retention::Evictable)
             && record.version.hlc <= self.watermarks.delivered_through()
             && !self.local.options.has_planted_bug(Mutation::ServeLeftovers)
     }
@@ -190,6 +149,7 @@ impl ReadPath {
     /// Reads the local store once it has every write that the session has seen. Uses another replica if that responds sooner, or if the
     /// local store is too stale.
     async fn find_here(&self, view: &ClusterView, wanted: &KeyLookup<'_>) -> Result<FoundState, Refusal> {
+        self.complete(wanted.spec, wanted.kind, wanted.key, false).await;
         let lack = self.sessions.lacks(wanted.session);
         let is_fresh = wanted.is_fresh_enough(self.watermarks.age_ms());
         if lack.is_none() && is_fresh {
@@ -223,6 +183,14 @@ impl ReadPath {
                     Err(lack) => Err(self.sessions.behind(&lack, &detail.to_string())),
                 },
             },
+        }
+    }
+
+    /// Fetches what this replica lacks of a key (C8, C10).
+    pub(crate) async fn complete(&self, spec: &NamespaceSpec, kind: Kind, key: &Key, is_for_other_region: bool) {
+        if self.states.may_be_incomplete(spec) {
+            let with_bytes = self.states.fetches_bytes(&spec.name, is_for_other_region);
+            Box::pin(self.states.complete(&spec.name, kind, vec![key.clone()], with_bytes)).await;
         }
     }
 
@@ -364,6 +332,10 @@ impl ReadPath {
         let slot = ClusterView::slot(&request.ns, request.key.as_bytes());
         if let Some(version) = request.copy.and_then(|copy_request| copy_request.announced) {
             self.await_announced(slot, &request, version, deadline.min(Instant::now() + CATCH_UP_WAIT)).await;
+        }
+        let view = self.local.view.load_full();
+        if let Some(spec) = view.namespace(&request.ns).filter(|spec| view.reads_here(spec, slot)) {
+            self.complete(spec, request.kind, &request.key, from != self.local.id() && !view.neighbours.contains(&from)).await;
         }
         // The order matters (E10): read the watermark, then the view, then the ticket, then the state.
         let (watermark, view) = (self.watermarks.current_through(), self.local.view.load_full());

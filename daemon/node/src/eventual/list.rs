@@ -78,8 +78,8 @@ impl ReadPath {
                 .await
                 .map_err(|lack| self.sessions.behind(&lack, "a listing is not forwarded to other replicas"))?;
             let now = self.local.view.load_full();
-            if now.served_fingerprint() != view.served_fingerprint() {
-                // Slots have moved during the wait, and what was written to them since was not sent here.
+            if now.served_fingerprint() != view.served_fingerprint() || self.operations.recovery.is_fetching() {
+                // Slots have moved during the wait, and what was written to them since was not sent here. Or the cache lacks keys (C10).
                 return Box::pin(self.list_everywhere(&now, request, command.deadline, command.limit)).await;
             }
             let response = self.list_here(&request).map_err(|detail| Refusal::Internal { detail: Cow::Owned(detail.to_string()) })?;
@@ -156,9 +156,12 @@ impl ReadPath {
     /// Fetches one replica's listing.
     pub(crate) async fn list_at(&self, node: NodeId, request: &ListRequest, deadline: Instant) -> Result<ListResponse, ExchangeError> {
         if node == self.local.id() {
-            self.sessions.catch_up(&request.session, deadline).await.map_err(ExchangeError::Behind)?;
-            return self.list_here(request);
+            return self.list_caught_up(request, deadline).await;
         }
+        self.list_remote(node, request, deadline).await
+    }
+
+    pub(super) async fn list_remote(&self, node: NodeId, request: &ListRequest, deadline: Instant) -> Result<ListResponse, ExchangeError> {
         let budget = deadline.saturating_duration_since(Instant::now()).min(self.local.options.read_deadline);
         let body = wire::encode(request);
         let call = Call { service: wire::LIST, class: Traffic::Foreground, deadline: budget, body, retries: true };
@@ -168,9 +171,19 @@ impl ReadPath {
 
     /// Serves a peer's list request.
     pub(crate) async fn serve_list(&self, body: &PeerBytes, deadline: Instant) -> Result<Bytes, ExchangeError> {
-        let request: ListRequest = wire::read(body)?;
+        Ok(wire::encode(&self.list_caught_up(&wire::read(body)?, deadline).await?))
+    }
+
+    async fn list_caught_up(&self, request: &ListRequest, deadline: Instant) -> Result<ListResponse, ExchangeError> {
         self.sessions.catch_up(&request.session, deadline).await.map_err(ExchangeError::Behind)?;
-        Ok(wire::encode(&self.list_here(&request)?))
+        let may_lack_keys = !request.dead && self.operations.recovery.is_fetching() && self.local.view.load().is_evictable(&request.ns);
+        let complete_to = if may_lack_keys { Box::pin(self.complete_listing(request, deadline)).await } else { None };
+        let mut response = self.list_here(request)?;
+        if let Some(last) = complete_to.filter(|last| response.next.as_ref().is_none_or(|next| last < next)) {
+            response.entries.retain(|entry| entry.listed.key <= last);
+            response.next = Some(last);
+        }
+        Ok(response)
     }
 
     fn list_here(&self, request: &ListRequest) -> Result<ListResponse, ExchangeError> {

@@ -11,7 +11,6 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use isochrone_command::{Level, Refusal, Source};
-use isochrone_config::Retention;
 use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Namespace, NodeId, Slot, lock};
 use isochrone_replica::{Entry, Record, Sequence};
@@ -93,9 +92,9 @@ impl ReadPath {
         })
     }
 
-    /// This daemon's record, if the replicas may not have it yet. In a cache they may have evicted a later write instead (C1).
+    /// This daemon's record, if the replicas may not have it yet.
     fn record_in_transit(&self, wanted: &KeyLookup<'_>) -> Result<Option<Record>, Refusal> {
-        if wanted.spec.keeping == Retention::Evictable || self.local.options.has_planted_bug(Mutation::QuorumIgnoresOwnWrite) {
+        if self.local.options.has_planted_bug(Mutation::QuorumIgnoresOwnWrite) {
             return Ok(None);
         }
         Ok(self.own_record(wanted)?.filter(|record| self.is_in_transit(record)))
@@ -192,10 +191,7 @@ impl ReadPath {
         if !view.needs_writes(self.local.id(), &entry.ns, ClusterView::slot(&entry.ns, entry.key.as_bytes())) {
             return Err(ExchangeError::NotReplica);
         }
-        let entries = vec![entry];
-        self.states.check_namespaces(&entries)?;
-        self.states.observe_times(&entries)?;
-        self.states.merge(entries, false).await?;
+        self.states.merge(None, vec![entry]).await?;
         Ok(Bytes::new())
     }
 }

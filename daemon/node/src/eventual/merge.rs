@@ -2,27 +2,28 @@
 
 use std::sync::Arc;
 
-use isochrone_ident::Hlc;
 use isochrone_ident::Key;
 use isochrone_ident::Kind;
 use isochrone_ident::Namespace;
 use isochrone_ident::Slot;
 use isochrone_ident::Version;
+use isochrone_ident::{Hlc, NodeId};
 use isochrone_replica::internal::{oldest_write, without_contents, without_lives};
 use isochrone_replica::{Entry, Record};
-use isochrone_store::Committed;
-use isochrone_store::Durability;
 use isochrone_store::Placed;
 use isochrone_store::Store;
+use isochrone_store::Write;
 use isochrone_store::WriteSet;
 use isochrone_store::internal::ReplicaStore;
-use tokio::sync::RwLock;
+use isochrone_store::{Durability, WriteError};
 
 use crate::cluster::identity::HLC_HIGH;
 use crate::cluster::local::LocalNode;
-use crate::cluster::slot_locks::SlotLocks;
 use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
+use crate::eventual::cache::remote_strings::ByteAudits;
+use crate::eventual::log::OperationLog;
+use crate::eventual::pull::RecordName;
 use crate::options::Mutation;
 use crate::wire;
 use crate::wire::error::ExchangeError;
@@ -37,11 +38,16 @@ pub(crate) struct StateExchange {
     pub(crate) watermarks: Arc<MemberWatermarks>,
     pub(crate) announcements: Arc<super::announcements::Announcements>,
     pub(crate) store: Store,
-    /// Shared by commits of peers' writes, from their check against the losses until they are stored. Revalidation waits for them after it
-    /// has recorded a loss, or it would miss a key that must go (C2).
-    pub(crate) admission: RwLock<()>,
-    /// Held by Redis commands from reading a key until its new record is readable.
-    pub(crate) edits: SlotLocks,
+    pub(crate) operations: Arc<OperationLog>,
+    pub(crate) audits: ByteAudits,
+}
+
+/// What peers' evictable records need besides being stored.
+#[derive(Default)]
+pub(super) struct CacheFollowUp {
+    pub(super) to_evict: Vec<(RecordName, Hlc)>,
+    /// Strings that have arrived without their bytes (C8).
+    to_fetch: Vec<RecordName>,
 }
 
 impl StateExchange {
@@ -72,26 +78,78 @@ impl StateExchange {
         unknown.map_or(Ok(()), |entry| Err(ExchangeError::UnknownNamespace(entry.ns.clone())))
     }
 
-    /// Merges other nodes' records into the store. With `log`, it replicates those that change a key.
-    pub(crate) async fn merge(&self, entries: Vec<Entry>, log: bool) -> Result<Committed, ExchangeError> {
-        self.evict(&self.outdated_by(&entries)).await?;
-        let _admitting = self.admission.read().await;
-        Ok(self.store.commit(WriteSet { log, ..self.merge_set(entries) }).await?)
+    /// Validates the records that were fetched from `source`, and merges them into the store. Returns how many keys changed.
+    pub(crate) async fn merge(self: &Arc<Self>, source: Option<NodeId>, entries: Vec<Entry>) -> Result<u64, ExchangeError> {
+        self.check_namespaces(&entries)?;
+        self.observe_times(&entries)?;
+        let mut follow_up = CacheFollowUp::default();
+        let [mut durable, mut cached, mut unlogged] = [const { Vec::new() }; 3];
+        for entry in entries {
+            let is_unlogged = self.operations.recovery.may_be_unlogged(&entry.record);
+            let placed = self.placed(entry);
+            if !placed.evictable {
+                durable.push(placed);
+            } else if self.admit(&self.local.view.load(), source, &placed, &mut follow_up) {
+                if is_unlogged { unlogged.push(placed) } else { cached.push(placed) }
+            }
+        }
+        let mut changed = self.commit_or_evict(cached, false, &mut follow_up).await?;
+        changed += self.commit_or_evict(unlogged, true, &mut follow_up).await?;
+        self.follow_up(source, follow_up).await?;
+        Ok(changed + self.commit(durable, false).await?)
     }
 
-    fn merge_set(&self, entries: Vec<Entry>) -> WriteSet {
-        let view = self.local.view.load();
-        let placed = |Entry { ns, kind, key, record }| {
-            let slot = ClusterView::slot(&ns, key.as_bytes());
-            let evictable = view.is_evictable(&ns);
-            let record = if evictable && self.local.has_cache_rules() {
-                self.admit(slot, self.cached(slot, &ns, kind, &key).as_ref(), record)?
-            } else {
-                record
-            };
-            Some(Placed::merging(slot, Entry { ns, kind, key, record }, evictable))
-        };
-        self.write_set(entries.into_iter().filter_map(placed).collect())
+    pub(super) fn placed(&self, entry: Entry) -> Placed {
+        let evictable = self.local.view.load().is_evictable(&entry.ns);
+        Placed::merging(ClusterView::slot(&entry.ns, entry.key.as_bytes()), entry, evictable)
+    }
+
+    /// Whether a peer's evictable write may be stored.
+    pub(super) fn admit(&self, view: &ClusterView, source: Option<NodeId>, placed: &Placed, follow_up: &mut CacheFollowUp) -> bool {
+        let Write::Merge(record) = &placed.write else { return true };
+        if self.may_be_deleted(|| name_of(placed), record) {
+            follow_up.to_evict.push((name_of(placed), record.version.hlc));
+            return false;
+        }
+        if source.is_some_and(|peer| self.note_announcement(view, peer, placed, record)) {
+            follow_up.to_fetch.push(name_of(placed));
+        }
+        true
+    }
+
+    /// Call this once the admitted writes are stored.
+    pub(super) async fn follow_up(self: &Arc<Self>, source: Option<NodeId>, follow_up: CacheFollowUp) -> Result<(), WriteError> {
+        if let Some(peer) = source
+            && !follow_up.to_fetch.is_empty()
+        {
+            self.fetch_announced(peer, follow_up.to_fetch);
+        }
+        self.evict(follow_up.to_evict).await
+    }
+
+    /// A write that this cache cannot hold is evicted everywhere, or anti-entropy would fetch it for ever (C10).
+    async fn commit_or_evict(&self, entries: Vec<Placed>, log: bool, follow_up: &mut CacheFollowUp) -> Result<u64, WriteError> {
+        match self.commit(entries.clone(), log).await {
+            Err(WriteError::Full(_)) => {}
+            result => return result,
+        }
+        let mut changed = 0;
+        for placed in entries {
+            match self.commit(vec![placed.clone()], log).await {
+                Err(WriteError::Full(_)) => follow_up.evict(&placed),
+                result => changed += result?,
+            }
+        }
+        Ok(changed)
+    }
+
+    pub(super) async fn commit(&self, entries: Vec<Placed>, log: bool) -> Result<u64, WriteError> {
+        if entries.is_empty() {
+            return Ok(0);
+        }
+        let committed = self.store.commit(WriteSet { log, ..self.write_set(entries) }).await?;
+        self.operations.logged_by(&committed);
+        Ok(committed.outcomes.iter().filter(|outcome| outcome.taken).count() as u64)
     }
 
     /// The commit for other nodes' writes.
@@ -123,6 +181,18 @@ impl StateExchange {
         };
         remainder.filter(|remainder| 2 * remainder.bytes() < record.bytes())
     }
+}
+
+impl CacheFollowUp {
+    pub(super) fn evict(&mut self, placed: &Placed) {
+        if let Write::Merge(Record { version, .. }) | Write::Apply { version, .. } = &placed.write {
+            self.to_evict.push((name_of(placed), version.hlc));
+        }
+    }
+}
+
+pub(super) fn name_of(placed: &Placed) -> RecordName {
+    (placed.ns.clone(), placed.kind, placed.key.clone())
 }
 
 /// A record to drop, provided that it still has this version.

@@ -5,10 +5,11 @@ use isochrone_gossip::ServiceId;
 use isochrone_pins::MessagePins;
 use isochrone_pins::StreamKind::{Call, Channel};
 
+use super::cache::messages::CacheRequest;
+use super::cache::previous_release::{RevalidationRequest, VersionPage};
+use super::cache::recovery::CacheProgress;
 use super::count::CountRequest;
 use super::repair::messages::{CompareRequest, CompareResponse};
-use super::revalidation::CacheProgress;
-use super::revalidation::listing::{RevalidationRequest, VersionPage};
 use super::write::IdempotencyRecord;
 use crate::wire::*;
 
@@ -32,5 +33,6 @@ fn m3_messages_keep_their_bytes() {
         .message::<VersionPage>("version-page", [])
         .message::<CacheProgress>("progress", [])
         .check("revalidation");
+    MessagePins::default().message::<CacheRequest>("request", []).check("evictable");
     MessagePins::default().exchange::<CountRequest, Option<u64>>("count", Call(COUNT.0)).check("count");
 }

@@ -2,10 +2,11 @@
 //! anti-entropy.
 
 use bytes::Bytes;
-use isochrone_gossip::{Call, PeerBytes, Traffic};
+use isochrone_gossip::{Call, PeerBytes, ServiceId, Traffic};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, lock};
 use isochrone_replica::Entry;
-use isochrone_store::internal::PAGE_KEY_BYTES_MAX;
+use isochrone_store::Store;
+use isochrone_store::internal::{PAGE_KEY_BYTES_MAX, ReplicaStore};
 
 use crate::cluster::view::ClusterView;
 use crate::eventual::announcements::is_announced;
@@ -17,7 +18,7 @@ use crate::wire::{self, PullRequest, PullResponse};
 pub(crate) type RecordName = (Namespace, Kind, Key);
 
 /// The maximum number of names in one request: 64 KiB of short keys.
-const NAMES_MAX: usize = 512;
+pub(super) const NAMES_MAX: usize = 512;
 
 /// A node's states of the requested keys.
 #[derive(Debug, Default)]
@@ -65,6 +66,17 @@ impl StateExchange {
     /// # Errors
     /// If the request fails or its response is invalid.
     pub(crate) async fn pull_page(&self, node: NodeId, names: &[RecordName], class: Traffic) -> Result<PulledPage, ExchangeError> {
+        let service = if self.local.replicates_evictions() { wire::PULL_KEYS } else { wire::PULL };
+        self.pull_page_of(service, node, names, class).await
+    }
+
+    pub(super) async fn pull_page_of(
+        &self,
+        service: ServiceId,
+        node: NodeId,
+        names: &[RecordName],
+        class: Traffic,
+    ) -> Result<PulledPage, ExchangeError> {
         let mut key_bytes = 0;
         let fits = |(_, _, key): &&RecordName| {
             key_bytes += key.as_bytes().len();
@@ -73,7 +85,7 @@ impl StateExchange {
         let asked = &names[..names.iter().take(NAMES_MAX).take_while(fits).count()];
         let body = wire::encode(&PullRequest { names: asked.to_vec() });
         let sent = body.len();
-        let call = Call { service: wire::PULL, class, deadline: self.local.options.read_deadline, body, retries: true };
+        let call = Call { service, class, deadline: self.local.options.read_deadline, body, retries: true };
         let bytes = self.local.call_for_states(node, call).await.map_err(|e| e.at(node))?;
         let PullResponse { entries, looked_at, stable_through } = wire::read(&bytes)?;
         let looked_at = usize::try_from(looked_at).unwrap_or(usize::MAX);
@@ -84,17 +96,21 @@ impl StateExchange {
     }
 
     /// Serves a request from [`Self::pull`]. Covers keys until the page is full, and at least one.
-    pub(crate) fn serve_pull(&self, from: NodeId, body: &PeerBytes) -> Result<Bytes, ExchangeError> {
+    pub(crate) fn serve_pull(&self, service: ServiceId, from: NodeId, body: &PeerBytes) -> Result<Bytes, ExchangeError> {
         let request: PullRequest = wire::read(body)?;
         // Read before the store, so that the store contains every stable write or one that supersedes it.
         let stable_through = lock(&self.watermarks.horizon).stable_through();
         let (mut entries, mut looked_at, mut bytes) = (Vec::new(), 0, 0);
         for (ns, kind, key) in request.names.into_iter().take(NAMES_MAX) {
             let slot = ClusterView::slot(&ns, key.as_bytes());
-            let record = self.store.get(slot, &ns, kind, key.as_bytes())?;
+            // Sending a key must not protect it from eviction.
+            let read = if self.local.view.load().is_evictable(&ns) { Store::peek } else { Store::get };
+            let record = read(&self.store, slot, &ns, kind, key.as_bytes())?;
             looked_at += 1;
-            if let Some(record) = record {
-                if is_announced(&self.local, &self.local.view.load(), &ns) {
+            if let Some(mut record) = record {
+                if service == wire::PULL_KEYS {
+                    record = self.announcements.for_peer(&self.local, from, slot, &(ns.clone(), kind, key.clone()), record);
+                } else if is_announced(&self.local, &self.local.view.load(), &ns) {
                     self.announcements.record_holder(from, &ns, &key);
                 }
                 bytes += record.bytes() + key.as_bytes().len();

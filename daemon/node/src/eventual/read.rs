@@ -21,7 +21,7 @@ use crate::eventual::copies::ReadCopies;
 use crate::eventual::log::OperationLog;
 use crate::eventual::merge::StateExchange;
 
-/// Reads and lists eventual keys. Updates the read copies, but writes to the store only for read repair and to evict an outdated record.
+/// Reads and lists eventual keys. Updates the read copies, but writes to the store only for read repair and to complete an evictable key.
 pub(crate) struct ReadPath {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) watermarks: Arc<MemberWatermarks>,
@@ -58,9 +58,16 @@ impl ReadPath {
         }
         let slot = ClusterView::slot(ns, key);
         let Ok(session) = self.sessions.session_of(session) else { return FastRead::Ask };
+        let respond = |record, age_ms, session, now| {
+            let read = self.fast_read_of(ns, record, age_ms, session, now);
+            if matches!(read, FastRead::Answer(Served { object: Some(_), .. })) {
+                self.operations.uses.record(&view, spec, slot, key);
+            }
+            read
+        };
         if !view.reads_here(spec, slot) {
             let copied = self.fresh_copy(spec, ns, Kind::Value, key, &session);
-            return copied.map_or(FastRead::Ask, |copied| self.fast_read_of(ns, copied.record, copied.age_ms, session, self.local.now()));
+            return copied.map_or(FastRead::Ask, |copied| respond(copied.record, copied.age_ms, session, self.local.now()));
         }
         let now = self.local.now();
         let age_ms = self.watermarks.age_ms_at(now);
@@ -69,8 +76,8 @@ impl ReadPath {
             return FastRead::Ask;
         }
         match self.store.get(slot, ns, Kind::Value, key) {
-            Ok(record) => self.fast_read_of(ns, record, age_ms, session, now),
-            Err(_) => FastRead::Ask,
+            Ok(record) if self.states.is_complete(spec, record.as_ref()) => respond(record, age_ms, session, now),
+            _ => FastRead::Ask,
         }
     }
 
@@ -94,8 +101,13 @@ impl ReadPath {
             deadline: command.deadline,
         };
         let found = self.find_at(command.level, view, &wanted).await?;
-        let (receipt, source) = (self.receipt(&found, session), found.source);
-        Ok(Served { object: self.object(&command.ns, found.record, self.local.now()), receipt, source })
+        let slot = wanted.slot;
+        let receipt = self.receipt(&found, session);
+        let object = self.object(&command.ns, found.record, self.local.now());
+        if object.is_some() {
+            self.operations.uses.record(view, spec, slot, command.key.as_bytes());
+        }
+        Ok(Served { object, receipt, source: found.source })
     }
 
     /// Looks up a key's state at `level`.
@@ -135,6 +147,9 @@ impl ReadPath {
         let expires_at = found.record.as_ref().and_then(Record::expires_at);
         let datum = self.visible_datum(found.record.as_ref());
         self.local.lookups.count(ns, datum.is_some());
+        if datum.is_some() {
+            self.operations.uses.record(&view, spec, slot, key.as_bytes());
+        }
         let etag = datum.as_ref().map_or(0, etag_of);
         Ok(TypedServed { datum, etag, expires_at, receipt, source: found.source })
     }

@@ -9,6 +9,7 @@ use futures_util::stream::{FuturesOrdered, FuturesUnordered};
 use isochrone_gossip::{Channel, ChannelSender, PeerBytes, PeerIdentity};
 use isochrone_ident::{Epoch, Hlc, NodeId, lock};
 use isochrone_replica::{ReportedWatermarks, Sequence};
+use isochrone_store::internal::ReplicatedCache;
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use super::batch_commit::{BatchError, Stored};
@@ -17,6 +18,7 @@ use super::compression::decompress;
 use crate::cluster::local::LocalNode;
 use crate::cluster::local::stopped;
 use crate::cluster::watermarks::MemberWatermarks;
+use crate::eventual::cache::evictions;
 use crate::eventual::merge::StateExchange;
 use crate::eventual::repair::AntiEntropy;
 use crate::eventual::write::WritePath;
@@ -84,7 +86,7 @@ enum FrameWork {
     Ordered(BoxFuture<'static, FrameDone>),
     /// Run anti-entropy with the sender, which has trimmed its log up to this position.
     CatchUp(Sequence),
-    /// Wait for the next piece.
+    /// Wait for the next frame.
     Nothing,
 }
 
@@ -143,10 +145,7 @@ impl ReplicationReceiver {
                 _ = changed.changed() => {}
             }
         }
-        // Nothing below polls the catch-up. It may hold or await the admission lock, which the remaining batches need.
-        if !self.local.options.has_planted_bug(Mutation::KeepCatchUp) {
-            catching_up.clear();
-        }
+        drop(catching_up);
         while waiting.next().await.is_some() {}
     }
 
@@ -175,7 +174,12 @@ impl ReplicationReceiver {
                 Ok(FrameWork::Ordered(Box::pin(std::future::ready(FrameDone::Watermarks(heard, epoch)))))
             }
             ReplicationMessage::Lapsed { through } => Ok(FrameWork::CatchUp(through)),
-            ReplicationMessage::Batch { through, mut items, answers } => {
+            ReplicationMessage::Uses(report, tags) => {
+                self.states.store.record_uses(report, &tags.into_tags());
+                Ok(FrameWork::Nothing)
+            }
+            ReplicationMessage::Batch { through, items, answers } => {
+                let mut items = evictions::unpack(items, peer.node)?;
                 let is_planted = self.local.options.has_planted_bug(Mutation::UnorderedChanges);
                 let turn = if is_planted { BatchTurn::default() } else { order.enter(&mut items) };
                 let context = Arc::clone(self);

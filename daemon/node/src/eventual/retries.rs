@@ -98,8 +98,7 @@ impl WritePath {
         let restored: Vec<Entry> = items.iter().filter_map(restore).collect();
         if !restored.is_empty() {
             tracing::debug!(keys = restored.len(), "restoring writes that the retry of an earlier request overwrote");
-            let committed = self.states.merge(restored, true).await?;
-            committed.outcomes.iter().filter_map(|outcome| outcome.logged).for_each(|sequence| self.operations.logged(sequence));
+            self.states.commit(restored.into_iter().map(|entry| self.states.placed(entry)).collect(), true).await?;
         }
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! The sending end of replication. One task per peer reads the operation log from that peer's last acknowledged position (E5).
 
+use std::collections::BTreeMap;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,6 +8,7 @@ use std::time::Duration;
 use isochrone_gossip::{ChannelSender, PeerBytes, Traffic};
 use isochrone_ident::{Epoch, NodeId, lock};
 use isochrone_replica::{Frontier, Pass, ReportedWatermarks, Sequence};
+use isochrone_store::internal::UseReport;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -16,8 +18,11 @@ use super::compression::BatchCompression;
 use super::idle_streams::IDLE_CLOSE;
 use crate::cluster::format::SMALL_WRITES;
 use crate::cluster::peers::wait_for_peer;
+use crate::eventual::cache::evictions;
+use crate::eventual::cache::uses::TAGS_MAX;
 use crate::eventual::log::OperationLog;
 use crate::options::Mutation;
+use crate::wire::cache::KeyTags;
 use crate::wire::error::ExchangeError;
 use crate::wire::frames::FrameQueue;
 use crate::wire::{self, ReplicationItem, ReplicationMessage, ReplicationResponse};
@@ -65,6 +70,8 @@ struct ReplicationStream<'a> {
     compression: BatchCompression,
     /// When the peer last skipped writes, unless it has been told to catch up since.
     skipped_at: Option<Instant>,
+    /// The placement phase for which the peer has been sent all uses (C9).
+    uses_sent_in: &'a mut Option<Epoch>,
     out: ChannelSender,
 }
 
@@ -72,15 +79,18 @@ struct ReplicationStream<'a> {
 pub(crate) async fn replicate(context: Arc<OperationLog>, peer: NodeId) {
     let mut rng = StdRng::seed_from_u64(context.local.environment.seed ^ (peer.0 as u64) ^ 0xfeed);
     let mut backoff = context.local.options.resend_pauses();
+    let mut uses_sent_in = None;
     loop {
         if !context.local.mesh.tuning().keeps_idle_streams {
             context.idle.until_needed(peer).await;
         }
+        context.recovery.until_log_is_restored().await;
         let started = Instant::now();
-        match run_stream(&context, peer).await {
+        match run_stream(&context, peer, &mut uses_sent_in).await {
             StreamCloseReason::Gone => return,
             StreamCloseReason::NewPass | StreamCloseReason::Idle => backoff.reset(),
             StreamCloseReason::Broken(reason) => {
+                uses_sent_in = None;
                 let pause = backoff.after_stream(started.elapsed());
                 log_failure(&context, peer, &reason);
                 wait_for_peer(&context.local, peer, pause.mul_f64(rng.random_range(0.5..1.0))).await;
@@ -98,7 +108,7 @@ fn log_failure(context: &OperationLog, peer: NodeId, reason: &str) {
     }
 }
 
-async fn run_stream(context: &OperationLog, peer: NodeId) -> StreamCloseReason {
+async fn run_stream(context: &OperationLog, peer: NodeId, uses_sent_in: &mut Option<Epoch>) -> StreamCloseReason {
     let Some((pass, mut from)) = lock(&context.delivery).resume(peer) else { return StreamCloseReason::Gone };
     if context.local.options.has_planted_bug(Mutation::SkipUnacknowledged) {
         from = *context.head.borrow();
@@ -123,6 +133,7 @@ async fn run_stream(context: &OperationLog, peer: NodeId) -> StreamCloseReason {
         batches: BatchBuilder::new(context, peer),
         compression: BatchCompression::default(),
         skipped_at: None,
+        uses_sent_in,
         out,
     };
     stream.run(FrameQueue::of(answers)).await
@@ -134,7 +145,8 @@ impl ReplicationStream<'_> {
         let mut view = self.context.local.view_changed.subscribe();
         let mut beat = interval(self.context.local.options.heartbeat);
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        if let Err(reason) = self.notify_lapse().await {
+        // The uses come first, or the peer would evict keys in use to make space for the backlog.
+        if let Err(reason) = self.send_uses().await.and(self.notify_lapse().await) {
             return StreamCloseReason::Broken(reason.to_string());
         }
         loop {
@@ -207,7 +219,9 @@ impl ReplicationStream<'_> {
                 tokio::task::yield_now().await;
             }
             let GatheredBatch { through, items, answers } = self.batches.next(self.sent)?;
-            if through == self.sent {
+            if !self.context.recovery.is_log_restored() {
+                return Err(ExchangeError::Unavailable("the cache has lost entries, and is restoring them"));
+            } else if through == self.sent {
                 break;
             }
             self.sent = through;
@@ -217,6 +231,7 @@ impl ReplicationStream<'_> {
             }
             metrics::counter!("isochrone_node_feed_sent_entries_total").increment(items.len() as u64);
             let may_compress = self.may_compress(&items);
+            let items = evictions::pack(items, self.context.local.id());
             let mut batch = wire::encode(&ReplicationMessage::Batch { through, items, answers });
             self.outstanding.push_back((through, batch.len()));
             self.outstanding_bytes += batch.len();
@@ -291,7 +306,23 @@ impl ReplicationStream<'_> {
         self.out.send(wire::encode(&ReplicationMessage::Lapsed { through: lapse.through })).await.map_err(ExchangeError::from)
     }
 
+    async fn send_uses(&mut self) -> Result<(), ExchangeError> {
+        if !self.context.local.replicates_evictions() {
+            return Ok(());
+        }
+        let is_first = self.uses_sent_in.replace(self.epoch) != Some(self.epoch);
+        let mut reports = if is_first { self.context.all_uses(self.peer) } else { BTreeMap::new() };
+        reports.insert(UseReport::Used, self.context.take_uses(self.peer));
+        for (report, tags) in reports {
+            for tags in tags.chunks(TAGS_MAX / 8) {
+                self.out.send(wire::encode(&ReplicationMessage::Uses(report, KeyTags::of(tags.to_vec())))).await?;
+            }
+        }
+        Ok(())
+    }
+
     async fn heartbeat(&mut self) -> Result<(), ExchangeError> {
+        self.send_uses().await?;
         if self.skipped_at.take_if(|at| at.elapsed() >= CATCH_UP_AFTER_SKIP).is_some() {
             self.notify_lapse().await?;
         }

@@ -21,17 +21,16 @@ use isochrone_council::{Command, Role, SlotClass};
 use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Epoch, Hlc, Key, Kind, Namespace, NodeId, Slot, lock};
 use isochrone_replica::Entry;
-use isochrone_replica::internal::oldest_write;
+use isochrone_replica::internal::string_of;
 use isochrone_store::Store;
 
 use crate::cluster::local::LocalNode;
 use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
-use crate::eventual::losses::unconfirmed_through;
+use crate::eventual::announcements::is_announced;
 use crate::eventual::merge::RecordToDrop;
 use crate::eventual::merge::StateExchange;
 use crate::eventual::repair::AntiEntropy;
-use crate::options::Mutation;
 use crate::wire::error::ExchangeError;
 use crate::wire::{self, FetchRequest, FetchResponse, FilledRequest, FilledResponse, SlotPage};
 
@@ -111,8 +110,14 @@ struct FetchBatch {
 fn batches(context: &SlotFetcher, todo: Vec<Slot>) -> Vec<FetchBatch> {
     let view = context.local.view.load_full();
     let mut by_sources: BTreeMap<Vec<NodeId>, Vec<Slot>> = BTreeMap::new();
+    let has_remote_strings = view.namespaces().any(|spec| is_announced(&context.local, &view, &spec.name));
     for slot in todo {
-        by_sources.entry(context.local.mesh.rank(&view.sources(slot))).or_default().push(slot);
+        let mut sources = context.local.mesh.rank(&view.sources(slot));
+        if has_remote_strings && let (_, Some(next)) = view.placement.eventual.write_sets(slot) {
+            // The replica that leaves may be the only one with the bytes of a string (C8).
+            sources.sort_by_key(|source| !context.local.is_reachable(*source) || { next }.any(|replica| replica == *source));
+        }
+        by_sources.entry(sources).or_default().push(slot);
     }
     let split = |(sources, slots): (Vec<NodeId>, Vec<Slot>)| {
         let batch = |slots: &[Slot]| FetchBatch { sources: sources.clone(), slots: slots.iter().copied().collect() };
@@ -208,6 +213,7 @@ fn majority_peers(context: &SlotFetcher, view: &ClusterView, source: NodeId, slo
 async fn fetch_from(context: &SlotFetcher, source: NodeId, epoch: Epoch, slots: &mut VecDeque<Slot>) -> Result<(), ExchangeError> {
     let mut after: SlotCursor = None;
     while !slots.is_empty() {
+        let _hold = context.watermarks.hold_tombstones();
         let response = fetch(context, source, FetchRequest { slots: slots.iter().copied().collect(), after: after.clone(), epoch }).await?;
         let bytes: usize = response.pages.iter().flat_map(|p| &p.entries).map(|e| e.record.bytes() + e.key.as_bytes().len()).sum();
         after = commit_pages(context, source, slots, after, response).await?;
@@ -231,53 +237,24 @@ async fn commit_pages(
     if response.pages.is_empty() {
         return Err(ExchangeError::Protocol("the response contains no page"));
     }
-    let mut pages = Vec::new();
     for page in response.pages {
         if slots.get(full) != Some(&page.slot) {
             return Err(ExchangeError::Protocol("the response has a slot's page out of order"));
         }
         to_drop.extend(stale_local_records(context, &place, &page, response.stable_through)?);
-        entries.extend(page.entries.iter().cloned());
-        let begin = std::mem::replace(&mut place, page.next.clone());
-        pages.push((begin, page));
+        entries.extend(page.entries);
+        place = page.next;
         if place.is_some() {
             break;
         }
         full += 1;
     }
-    if !entries.is_empty() {
-        context.states.check_namespaces(&entries)?;
-        context.states.observe_times(&entries)?;
-        context.states.merge(entries, false).await?;
-    }
     if !to_drop.is_empty() {
         context.store.forget(to_drop).await?;
     }
-    if context.local.has_cache_rule(Mutation::MoveWithoutLosses) {
-        inherit_losses(context, source, &pages).await?;
-    }
+    context.states.merge(Some(source), entries).await?;
     slots.drain(..full);
     Ok(place)
-}
-
-/// Adopts what the source has evicted from the slots of these pages, and evicts what it cannot vouch for. Otherwise this replica would
-/// take a part of an evicted key for the whole, and a removal from one would not reach the other regions (C1, C2).
-async fn inherit_losses(context: &SlotFetcher, source: NodeId, pages: &[(SlotCursor, SlotPage)]) -> Result<(), ExchangeError> {
-    let slots = Vec::from_iter(pages.iter().map(|(_, page)| page.slot));
-    let losses = context.states.adopt_losses(source, &slots, context.local.options.read_deadline).await?;
-    drop(context.states.admission.write().await);
-    let view = context.local.view.load_full();
-    let mut unconfirmed = Vec::new();
-    for ((after, page), loss) in pages.iter().zip(losses).filter(|(_, loss)| *loss > Hlc::ZERO) {
-        let confirmed: BTreeMap<_, _> = page.entries.iter().map(|e| ((&e.ns, e.kind, &e.key), oldest_write(&e.record))).collect();
-        visit_local_records(context, after, page, |Entry { ns, kind, key, record }| {
-            let through = unconfirmed_through(*kind, loss, confirmed.get(&(ns, *kind, key)).copied().flatten());
-            if view.is_evictable(ns) && oldest_write(record).is_some_and(|oldest| oldest <= through) {
-                unconfirmed.push(((ns.clone(), *kind, key.clone()), through));
-            }
-        })?;
-    }
-    context.states.evict(&unconfirmed).await.map(drop)
 }
 
 /// Visits this node's records in the range of a page that begins after `after`.
@@ -311,8 +288,8 @@ async fn fetch(context: &SlotFetcher, source: NodeId, request: FetchRequest) -> 
 
 /// Finds records in the page's range that are left over from when this node was last a replica, and that the source has since dropped.
 ///
-/// A typed state is dropped only once it is spent. It is joined instead of replaced, so it cannot resurrect anything, and this node may
-/// derive its next dot from it (E3).
+/// A durable typed state is dropped only once it is spent. It is joined instead of replaced, so it cannot resurrect anything, and this node
+/// may derive its next dot from it (E3). An evictable record gives way to the source's, because the key may have begun again (C2).
 fn stale_local_records(
     context: &SlotFetcher,
     after: &SlotCursor,
@@ -323,7 +300,11 @@ fn stale_local_records(
     let (now, skew_ms) = (context.local.now(), context.local.options.clock.ahead_ms_max);
     let counts =
         |e: &Entry| e.kind != Kind::Value && e.record.as_typed().is_some_and(|typed| !typed.is_spent(now, skew_ms, stable_through));
-    let is_dead = |e: &Entry| e.record.version.hlc <= stable_through && !there.contains(&(&e.ns, e.kind, &e.key)) && !counts(e);
+    let view = context.local.view.load();
+    let is_replaced =
+        |e: &Entry| view.is_evictable(&e.ns) && !view.is_full(context.local.id(), &e.ns, page.slot) && string_of(&e.record).is_none();
+    let is_dead =
+        |e: &Entry| e.record.version.hlc <= stable_through && (is_replaced(e) || (!there.contains(&(&e.ns, e.kind, &e.key)) && !counts(e)));
     let mut to_drop = Vec::new();
     visit_local_records(context, after, page, |e| {
         if is_dead(e) {

@@ -241,17 +241,7 @@ impl WritePath {
     /// The callback to run when a local write's commit ends.
     pub(crate) fn commit_callback(self: &Arc<Self>, version: Version) -> OnEnded {
         let context = Arc::clone(self);
-        Box::new(move |committed| context.on_commit_finished(version, committed))
-    }
-
-    /// Finishes a local write's commit, whether or not the client is still waiting.
-    fn on_commit_finished(&self, version: Version, committed: &Result<Committed, WriteError>) {
-        if let Ok(committed) = committed
-            && let Some(last) = committed.outcomes.iter().filter_map(|outcome| outcome.logged).max()
-        {
-            self.operations.logged(last);
-        }
-        self.local.stamps.settle(version);
+        Box::new(move |committed| context.operations.finish_commit(version, committed))
     }
 }
 

@@ -110,7 +110,7 @@ impl Execution<'_> {
             let is_read = effects.iter().all(|effect| *effect == Effect::Expired);
             path.local.traffic.count_key(&key.loaded.spec.name, name, !effects.is_empty());
             if is_read && !self.shape.needs_no_state {
-                path.local.lookups.count(&key.loaded.spec.name, key.loaded.exists(now_ms));
+                path.count_lookup(self.keys.router.view, &key.loaded, !self.shape.only_inspects, now_ms);
             }
             match key.place {
                 KeyPlace::Strong => strong.push((&mut key.loaded, effects)),

@@ -308,6 +308,10 @@ impl<'a> Execution<'a> {
         }
         match missing {
             Missing::Key(key) => self.load_found_keys(key, progress).await,
+            Missing::Bytes(key) => {
+                self.load_bytes(key).await;
+                Ok(())
+            }
             Missing::Listing(request) if progress.has_script() => self.keys.list_for_script(self.path, request, self.deadline).await,
             other => Err(other.into_interruption()),
         }

@@ -49,7 +49,7 @@ impl RedisPath {
         self.writes.check_writable(&view, now)?;
         let flush = [(spec.name.clone(), self.local.stamps.issue_untracked(now))];
         self.record_flushes(&flush).await.map_err(|error| Refusal::OutcomeUnknown { detail: error.to_string().into() })?;
-        let neighbors = self.local.others().into_iter().filter(|node| self.is_in_region(&view, *node) && self.is_reachable(*node));
+        let neighbors = self.local.others().into_iter().filter(|node| self.is_in_region(&view, *node) && self.local.is_reachable(*node));
         let exchanged = join_all(neighbors.map(|node| self.exchange_flushes(node, REGION_WAIT)).collect::<Vec<_>>());
         let mut freed = self.local.flushes.freed.subscribe();
         let [(ns, time)] = &flush;

@@ -16,6 +16,7 @@ use super::home_locks::HomeLocks;
 use super::messages::{ForwardedBatch, ForwardedOutcome, RedisRequest};
 use super::shape::BatchShape;
 use crate::cluster::view::ClusterView;
+use crate::eventual::announcements::is_announced;
 use crate::options::Mutation;
 
 /// Marks a batch as one home's part of a larger batch (C6).
@@ -151,6 +152,10 @@ impl RedisPath {
         // The rest of the time is for the response, so that the sender learns that nothing was applied.
         let deadline = Instant::now() + deadline.saturating_duration_since(Instant::now()) * 9 / 10;
         let role = if self.is_in_region(&self.local.view.load(), from) { Role::Home } else { Role::StandIn };
+        let ns = &batch.database.namespace;
+        if role == Role::StandIn && is_announced(&self.local, &self.local.view.load(), ns) {
+            self.operations.announcements.record_stand_in(&self.local, from, ns, BatchShape::of(&batch.commands, &[]).keys);
+        }
         let executed = match under_locks {
             Some(under_locks) => Box::pin(self.execute_locked(&batch, from, under_locks, deadline)).await,
             None if self.local.home.phase().is_away() => Ok(Executed::Moved),

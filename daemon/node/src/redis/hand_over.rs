@@ -133,7 +133,8 @@ impl RedisPath {
     pub(crate) async fn take_over_when_needed(self: Arc<Self>) {
         if self.local.home.phase() == HomePhase::Connecting {
             let mesh = &self.local.mesh;
-            let is_connected = || self.local.others().into_iter().all(|peer| mesh.has_open_connection(peer) && self.is_reachable(peer));
+            let is_connected =
+                || self.local.others().into_iter().all(|peer| mesh.has_open_connection(peer) && self.local.is_reachable(peer));
             poll_until(Instant::now() + CONNECT_TIMEOUT, is_connected).await;
             self.local.home.enter(HomePhase::CatchingUp);
             self.take_over(HomePhase::TakingOver).await;
@@ -158,7 +159,7 @@ impl RedisPath {
         let stand_ins: Vec<Vec<NodeId>> = self.call_all(neighbours, HandOverStep::Return, deadline).await;
         self.state.away.switch(self.local.id(), false, deadline).await;
         let mut writers = self.connected_peers();
-        writers.extend(stand_ins.into_iter().flatten().filter(|node| *node != self.local.id() && self.is_reachable(*node)));
+        writers.extend(stand_ins.into_iter().flatten().filter(|node| *node != self.local.id() && self.local.is_reachable(*node)));
         self.catch_up(writers, Instant::now() + STEP_TIMEOUT).await;
         // It cannot accept writes before it has compared its clock.
         poll_until(deadline, || self.local.check_clock().is_ok() || self.connected_peers().is_empty()).await;
@@ -171,6 +172,7 @@ impl RedisPath {
             return;
         }
         if !self.local.home.phase().is_away() {
+            self.reads.states.hand_over_bytes().await;
             self.local.home.enter(HomePhase::HandingOver);
             // A batch checks the phase once it holds its locks.
             let deadline = Instant::now() + STEP_TIMEOUT;
@@ -195,7 +197,8 @@ impl RedisPath {
             let nodes = lock(&away.nodes).clone();
             let path = &*self;
             let recall = |node| async move {
-                if path.is_reachable(node) && path.call_step(node, HandOverStep::Recall, Instant::now() + STEP_TIMEOUT).await == Some(true)
+                if path.local.is_reachable(node)
+                    && path.call_step(node, HandOverStep::Recall, Instant::now() + STEP_TIMEOUT).await == Some(true)
                 {
                     lock(&away.nodes).remove(&node);
                 }
@@ -206,7 +209,11 @@ impl RedisPath {
 
     /// A member with writes for this daemon has a connection to it.
     pub(super) fn connected_peers(&self) -> BTreeSet<NodeId> {
-        self.local.others().into_iter().filter(|peer| self.local.mesh.has_open_connection(*peer) && self.is_reachable(*peer)).collect()
+        self.local
+            .others()
+            .into_iter()
+            .filter(|peer| self.local.mesh.has_open_connection(*peer) && self.local.is_reachable(*peer))
+            .collect()
     }
 
     /// Waits for the writes that the peers have made so far. Returns `false` at the deadline.
@@ -217,7 +224,7 @@ impl RedisPath {
             let Some(clock) = clock.filter(|clock| self.local.stamps.observe(*clock, self.local.now()).is_ok()) else { return true };
             let has_arrived = || {
                 self.watermarks.request_heartbeats(peer);
-                lock(&self.watermarks.horizon).heard(peer).sent_through >= clock || !self.is_reachable(peer)
+                lock(&self.watermarks.horizon).heard(peer).sent_through >= clock || !self.local.is_reachable(peer)
             };
             poll_until(deadline, has_arrived).await
         };

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use isochrone_config::NamespaceSpec;
-use isochrone_ident::{Key, Namespace, NodeId, Slot, lock};
+use isochrone_ident::{Key, Kind, Namespace, NodeId, Slot, lock};
 use isochrone_replica::Record;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -30,7 +30,7 @@ const PINNED_BYTES_MAX: usize = 16 << 20;
 /// What a home holds for one batch.
 pub(super) struct LockedKeys {
     pub(super) guards: BTreeMap<Slot, SlotGuard>,
-    /// The records that the batch has read. Its changes apply to them even if they are evicted meanwhile (C1).
+    /// The records that the batch has read. Its changes apply to them even if they are evicted meanwhile (C2).
     pub(super) records: BTreeMap<Key, Record>,
     /// The view in which this daemon is their home. A new home waits for the batch, so its part commits here in any case (C3).
     pub(super) view: Arc<ClusterView>,
@@ -166,6 +166,10 @@ impl RedisPath {
         }
         locked.until = deadline.min(Instant::now() + BATCH_TIMEOUT);
         let Some(spec) = view.namespace(&request.ns) else { return LockOutcome::Busy };
+        if request.wants_records && self.reads.states.may_be_incomplete(spec) {
+            let with_bytes = !is_for_delete && self.reads.states.fetches_bytes(&spec.name, !self.is_in_region(&view, holder));
+            Box::pin(self.reads.states.complete(&spec.name, Kind::Value, request.keys.clone(), with_bytes)).await;
+        }
         let wait_until = if request.may_wait { deadline } else { Instant::now() + OUT_OF_ORDER_WAIT };
         for slot in request.keys.iter().map(|key| ClusterView::slot(&spec.name, key.as_bytes())).collect::<BTreeSet<_>>() {
             if !view.reads_here(spec, slot) || self.is_home_moving(&view, spec, slot) {
@@ -224,7 +228,7 @@ impl RedisPath {
                 added.notified().await;
             }
             sleep(EXPIRY_INTERVAL).await;
-            lock(granted).retain(|(holder, _), locked| Instant::now() < locked.until && self.is_reachable(*holder));
+            lock(granted).retain(|(holder, _), locked| Instant::now() < locked.until && self.local.is_reachable(*holder));
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 
 use isochrone_config::NamespaceSpec;
-use isochrone_gossip::{LinkState, Liveness, Peer};
+use isochrone_gossip::{Liveness, Peer};
 use isochrone_ident::{Hlc, NodeId, SLOTS, Slot, lock};
 use isochrone_replica::Session;
 
@@ -37,10 +37,6 @@ impl RecentWrites {
 }
 
 impl RedisPath {
-    pub(super) fn is_reachable(&self, node: NodeId) -> bool {
-        node == self.local.id() || (self.local.mesh.is_connected(node) && self.local.mesh.peers().get(node).is_some_and(is_responsive))
-    }
-
     pub(super) fn is_in_region(&self, view: &ClusterView, node: NodeId) -> bool {
         node == self.local.id() || view.members.get(&node).is_some_and(|member| member.region == self.local.me.region)
     }
@@ -50,7 +46,7 @@ impl RedisPath {
         if node == self.local.id() {
             !self.local.home.phase().is_away()
         } else {
-            self.is_reachable(node) && !self.state.away.contains(node)
+            self.local.is_reachable(node) && !self.state.away.contains(node)
         }
     }
 
@@ -71,7 +67,7 @@ impl RedisPath {
             }
         }
         let available: Vec<NodeId> = replicas().filter(|node| self.is_available(*node)).collect();
-        self.stand_in(view, slot, &available).or_else(|| replicas().find(|node| self.is_reachable(*node)))
+        self.stand_in(view, slot, &available).or_else(|| replicas().find(|node| self.local.is_reachable(*node)))
     }
 
     /// Chooses among the available replicas of other regions, which are in the order of the placement.
@@ -82,7 +78,7 @@ impl RedisPath {
         let neighbours = if self.local.options.has_planted_bug(Mutation::NearestStandIn) { &[][..] } else { &view.neighbours };
         if let Some((home, _)) = self.state.recent_writes.last(slot)
             && available.contains(&home)
-            && !neighbours.iter().any(|node| self.is_reachable(*node))
+            && !neighbours.iter().any(|node| self.local.is_reachable(*node))
         {
             return Some(home);
         }
@@ -105,15 +101,11 @@ impl RedisPath {
     pub(super) fn session_for(&self, slot: Slot) -> Session {
         let mut session = Session::default();
         if let Some((home, clock)) = self.state.recent_writes.last(slot)
-            && (self.is_reachable(home) || self.may_return(home))
+            && (self.local.is_reachable(home) || self.may_return(home))
         {
             session.note(home, clock);
             session.prune(self.watermarks.stable());
         }
         session
     }
-}
-
-fn is_responsive(peer: &Peer) -> bool {
-    peer.link.state != LinkState::Silent
 }

@@ -8,11 +8,11 @@ use bytes::Bytes;
 use foldhash::fast::RandomState;
 use isochrone_command::Refusal;
 use isochrone_command::internal::{MemoryCharge, UNCHARGED_BYTES};
-use isochrone_config::Retention;
 use isochrone_ident::{Key, Slot};
 use isochrone_redis::internal::literal_prefix;
 use isochrone_redis::{Effect, Entry, Keyspace, NotLoaded, ScanPage, Value, ValueType};
 use isochrone_replica::Record;
+use isochrone_replica::internal::{oldest_write, string_of};
 use tokio::time::Instant;
 
 use super::RedisPath;
@@ -31,6 +31,8 @@ const KEY_OVERHEAD_BYTES: usize = 256;
 /// What a command lacked.
 pub(super) enum Missing {
     Key(Key),
+    /// The bytes of a string that is loaded without them.
+    Bytes(Key),
     Listing(ListingRequest),
     /// Something that cannot be fetched.
     Interrupted(Interruption),
@@ -40,7 +42,7 @@ impl Missing {
     /// For a caller that fetches nothing.
     pub(super) fn into_interruption(self) -> Interruption {
         match self {
-            Self::Key(_) => Interruption::Collision,
+            Self::Key(_) | Self::Bytes(_) => Interruption::Collision,
             Self::Listing(request) => Interruption::Listing(request),
             Self::Interrupted(interruption) => interruption,
         }
@@ -59,6 +61,7 @@ pub(super) struct BatchKey<'a> {
     pub(super) loaded: LoadedKey<'a>,
     /// A local key is locked early, and read when a command needs it.
     is_read: bool,
+    has_sought_bytes: bool,
     /// Whether a command has needed it. Others are not committed.
     pub(super) is_used: bool,
     /// Its type, whether or not it had expired.
@@ -162,6 +165,7 @@ impl<'a> BatchKeys<'a> {
             place: KeyPlace::Local,
             loaded,
             is_read: false,
+            has_sought_bytes: false,
             is_used: false,
             initial_type: None,
             existed: false,
@@ -218,6 +222,18 @@ impl<'a> BatchKeys<'a> {
         self.loaded_bytes = 0;
     }
 
+    /// Gives a string the bytes in another replica's record, if they are from the same write.
+    pub(super) fn set_bytes(&mut self, key: &Key, found: Option<&Record>) {
+        let Some(position) = self.position(key.as_bytes()) else { return };
+        let BatchKey { loaded, has_sought_bytes, .. } = &mut self.keys[position];
+        *has_sought_bytes = true;
+        if let (Some(entry), Some((written, bytes))) = (&mut loaded.entry, found.and_then(string_of))
+            && loaded.record.as_ref().and_then(oldest_write) == Some(written.hlc)
+        {
+            entry.value = Value::String(bytes.clone());
+        }
+    }
+
     pub(super) fn take_missing(&mut self) -> Missing {
         self.missing.take().unwrap_or_else(|| Refusal::Internal { detail: "a command did not say what it lacks".into() }.into())
     }
@@ -229,6 +245,9 @@ impl<'a> BatchKeys<'a> {
         if self.router.is_chosen && place != KeyPlace::Strong && (self.is_stand_in || place != KeyPlace::Local) {
             return Err(Interruption::Ended(Executed::Declined).into());
         } else if self.is_closed || place != KeyPlace::Local || !self.router.path.is_serving(self.router.view, spec, slot) {
+            return Err(Missing::Key(key));
+        }
+        if !self.router.path.reads.states.is_complete(spec, None) {
             return Err(Missing::Key(key));
         }
         if !self.guards.contains_key(&slot) {
@@ -393,12 +412,12 @@ impl Keyspace for BatchKeys<'_> {
         self.router.path.state.refused.unknown(name);
     }
 
-    fn may_have_lost(&self, key: &[u8]) -> bool {
-        self.position(key).map(|position| &self.keys[position]).is_some_and(|key| match key.place {
-            // Its home decides.
-            KeyPlace::Remote(_) => key.loaded.spec.keeping == Retention::Evictable && self.router.path.local.has_cache_rules(),
-            _ => key.loaded.may_have_lost(),
-        })
+    fn load_bytes(&mut self, key: &[u8]) -> Result<(), NotLoaded> {
+        let Some(held) = self.position(key).map(|position| &self.keys[position]).filter(|held| !held.has_sought_bytes) else {
+            return Ok(());
+        };
+        self.missing = Some(Missing::Bytes(held.loaded.key.clone()));
+        Err(NotLoaded)
     }
 
     fn scan(&mut self, prefix: &[u8], cursor: u64, count: usize, _: i64) -> Result<ScanPage, NotLoaded> {

@@ -47,7 +47,10 @@ impl<'a> KeyRouter<'a> {
         let session = Session::default();
         let wanted = KeyLookup { spec, slot, ns: &spec.name, kind: Kind::Value, key: &key, session: &session, deadline };
         match place {
-            KeyPlace::Local => return path.load_local(&mut loaded).map(|()| loaded),
+            KeyPlace::Local => {
+                path.reads.complete(spec, Kind::Value, &key, false).await;
+                return path.load_local(&mut loaded).map(|()| loaded);
+            }
             KeyPlace::Strong => return path.load_strong(&mut loaded, is_exact, deadline).await.map(|()| loaded),
             // Only the home is certain to have what the region's other daemons have written.
             KeyPlace::Remote(home) if is_exact || path.reads_at_home(self.view, spec, slot) => {
@@ -111,7 +114,8 @@ impl<'a> Execution<'a> {
             for key in likely.iter().filter_map(|key| Key::long(key).ok()) {
                 let place = self.keys.router.locate(key.as_bytes())?.2;
                 let is_lockable = matches!(place, KeyPlace::Remote(home) if self.locks_at(home));
-                if is_lockable && self.keys.get(&key).is_none() && planned.insert(key.clone()) {
+                let must_fetch = place == KeyPlace::Local && self.path.operations.recovery.is_fetching();
+                if (is_lockable || must_fetch) && self.keys.get(&key).is_none() && planned.insert(key.clone()) {
                     self.add_to_plan(&mut plan, key)?;
                 }
             }
@@ -123,6 +127,13 @@ impl<'a> Execution<'a> {
             self.shape.keys.extend(self.keys.keys.iter().filter(|held| held.is_used).map(|held| held.loaded.key.clone()));
         }
         loaded
+    }
+
+    /// Fetches the bytes of a loaded string from another replica (C8).
+    pub(super) async fn load_bytes(&mut self, key: Key) {
+        let ns = self.keys.router.database.namespace_of(key.as_bytes());
+        let found = self.path.reads.states.find_bytes((ns.clone(), Kind::Value, key.clone())).await;
+        self.keys.set_bytes(&key, found.as_ref().map(|entry| &entry.record));
     }
 
     fn add_to_plan(&self, plan: &mut LoadPlan<'a>, key: Key) -> Result<(), Interruption> {
@@ -225,6 +236,16 @@ impl<'a> Execution<'a> {
 
     /// Returns `false` if a lock is held, or a hand-over is in progress.
     async fn lock_local(&mut self, keys: Vec<LoadedKey<'a>>, placeholders: &BTreeSet<Key>, may_wait: bool) -> Result<bool, Interruption> {
+        let states = &self.path.reads.states;
+        if let Some(LoadedKey { spec, .. }) = keys.first()
+            && !self.shape.overwrites
+            && states.may_be_incomplete(spec)
+        {
+            let with_bytes =
+                !self.shape.needs_no_state && !self.shape.only_inspects && states.fetches_bytes(&spec.name, self.keys.is_stand_in);
+            let names = keys.iter().map(|loaded| &loaded.key).filter(|key| !placeholders.contains(*key)).cloned().collect();
+            Box::pin(states.complete(&spec.name, Kind::Value, names, with_bytes)).await;
+        }
         let slots: BTreeSet<Slot> = keys.iter().map(|loaded| loaded.slot).filter(|slot| !self.keys.guards.contains_key(slot)).collect();
         let wait_until = if may_wait { self.deadline } else { Instant::now() + OUT_OF_ORDER_WAIT };
         for slot in slots {

@@ -7,10 +7,10 @@ use isochrone_command::{KeyVersion, Level, RedisDatabase, Refusal};
 use isochrone_config::{Mode, NamespaceSpec, Retention};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros};
 use isochrone_quorum::Revision;
-use isochrone_redis::{Batch, Command, Effect, Entry, Keyspace, NotLoaded, Reply, ScanPage};
-use isochrone_replica::internal::{Received, delete, disown, disownable_through, edit, stub_through};
+use isochrone_redis::{Batch, Command, Effect, Entry, Keyspace, NotLoaded, Reply, ScanPage, Value};
+use isochrone_replica::internal::{after_collected, delete, edit};
 use isochrone_replica::{EditStamp, Record, RedisObject};
-use isochrone_store::internal::ReplicaStore;
+use isochrone_store::internal::{ReplicaStore, ReplicatedCache};
 use isochrone_store::{CachedWrite, Durability, Placed, Write, WriteSet};
 use tokio::time::Instant;
 
@@ -35,8 +35,8 @@ pub(super) struct LoadedKey<'a> {
     /// The record, without what a flush has removed.
     pub(super) record: Option<Record>,
     pub(super) entry: Option<Entry>,
-    /// Set if it was read from this daemon's store, and has other replicas: the time up to which its writes may have been lost here (C1).
-    lost_through: Option<Hlc>,
+    /// Whether it was read from this daemon's store, and has other replicas that keep rules C4 and C5.
+    is_replicated: bool,
     pub(super) access: KeyAccess,
 }
 
@@ -56,19 +56,11 @@ impl<'a> LoadedKey<'a> {
     }
 
     pub(super) const fn in_slot(spec: &'a NamespaceSpec, slot: Slot, key: Key) -> Self {
-        Self { spec, slot, key, stored: None, missing_since: None, record: None, entry: None, lost_through: None, access: KeyAccess::Use }
+        Self { spec, slot, key, stored: None, missing_since: None, record: None, entry: None, is_replicated: false, access: KeyAccess::Use }
     }
 
     pub(super) fn exists(&self, now_ms: i64) -> bool {
         self.entry.as_ref().is_some_and(|entry| !entry.has_expired(now_ms))
-    }
-
-    /// Whether other replicas may have contents that this one has lost.
-    pub(super) fn may_have_lost(&self) -> bool {
-        let Some(through) = self.lost_through else { return false };
-        // A stub's loss is recorded for its slot only when the stub is swept.
-        let is_stub = self.record.as_ref().and_then(stub_through).is_some();
-        (through > Hlc::ZERO || is_stub) && disownable_through(self.record.as_ref(), through).is_some()
     }
 
     /// Changes with every write of the key, and when it expires.
@@ -88,8 +80,8 @@ impl Keyspace for SingleKey<'_, '_> {
         self.0.as_mut().filter(|loaded| loaded.key.as_bytes() == key).map(|loaded| &mut loaded.entry).ok_or(NotLoaded)
     }
 
-    fn may_have_lost(&self, _: &[u8]) -> bool {
-        self.0.as_ref().is_some_and(|loaded| loaded.may_have_lost())
+    fn load_bytes(&mut self, _: &[u8]) -> Result<(), NotLoaded> {
+        Err(NotLoaded)
     }
 
     fn scan(&mut self, _: &[u8], _: u64, _: usize, _: i64) -> Result<ScanPage, NotLoaded> {
@@ -149,6 +141,9 @@ impl RedisPath {
                 loaded.access = KeyAccess::Inspect;
             }
             self.load_local(&mut loaded).ok()?;
+            if !self.reads.states.is_complete(spec, loaded.record.as_ref()) {
+                return None;
+            }
         }
         let now = self.local.now();
         let now_ms = now.millis().cast_signed();
@@ -163,11 +158,20 @@ impl RedisPath {
             }
         }
         if !command.may_write() {
-            self.local.lookups.count(&spec.name, loaded.exists(now_ms));
+            self.count_lookup(&view, &loaded, loaded.access == KeyAccess::Use, now_ms);
         }
         self.local.traffic.count_key(&spec.name, key, command.may_write());
         self.unload(loaded);
         Some(reply)
+    }
+
+    /// Counts a read as a hit or a miss, and reports a hit that is a use (C9).
+    pub(super) fn count_lookup(&self, view: &ClusterView, loaded: &LoadedKey<'_>, is_use: bool, now_ms: i64) {
+        let is_hit = loaded.exists(now_ms) && !matches!(loaded.entry, Some(Entry { value: Value::RemoteString, .. }));
+        self.local.lookups.count(&loaded.spec.name, is_hit);
+        if is_hit && is_use {
+            self.operations.uses.record(view, loaded.spec, loaded.slot, loaded.key.as_bytes());
+        }
     }
 
     /// Loads the keys and their locks into the processor's cache.
@@ -185,10 +189,7 @@ impl RedisPath {
 
     pub(super) fn load_local_record(&self, loaded: &mut LoadedKey<'_>, record: Option<Record>) {
         self.load_record(loaded, record);
-        if self.local.has_cache_rules() && self.local.view.load().members.len() > 1 {
-            let is_evictable = loaded.spec.keeping == Retention::Evictable;
-            loaded.lost_through = Some(if is_evictable { self.store.lost_through(loaded.slot) } else { Hlc::ZERO });
-        }
+        loaded.is_replicated = self.local.has_cache_rules() && self.local.view.load().members.len() > 1;
     }
 
     /// The record as far as a delete needs it.
@@ -244,7 +245,14 @@ impl RedisPath {
     ) -> Result<(), Refusal> {
         let cap = records::expiry_cap(loaded.spec, loaded.entry.as_ref(), now_ms).inspect(|cap| cap.apply_to(&mut loaded.entry));
         let now = WallMicros(0).plus_millis(now_ms.cast_unsigned());
-        let (stable, settled) = (self.watermarks.stable(), self.watermarks.settled());
+        let is_cache = loaded.is_replicated && loaded.spec.keeping == Retention::Evictable;
+        // A cache begins a key after all that it has collected, so a first deadline has nothing to discard (C2).
+        let stable = if is_cache { Hlc::ZERO } else { self.watermarks.stable() };
+        let settled = self.watermarks.settled();
+        if is_cache && loaded.stored.is_none() && self.store.unrecovered_loss().is_none() {
+            let collected = self.store.collected_through();
+            loaded.record = loaded.record.take().filter(|flush| flush.version.hlc > collected).or_else(|| Some(after_collected(collected)));
+        }
         let bytes_before = loaded.record.as_ref().map_or(0, Record::bytes);
         for effect in effects.chain(cap).filter(|effect| *effect != Effect::Expired) {
             let version = version.take().unwrap_or_else(|| self.local.stamps.issue_untracked(now));
@@ -263,24 +271,16 @@ impl RedisPath {
     fn record_after(&self, loaded: &mut LoadedKey<'_>, effect: Effect, stamp: &EditStamp) -> Option<Record> {
         let held = loaded.record.take();
         let has_bug = |bug| self.local.options.has_planted_bug(bug);
-        match (effect, loaded.lost_through) {
-            (Effect::Replace(entry), _) => Some(Record::live(stamp.version, records::live_of(&entry))),
-            (Effect::Delete, Some(lost)) if !has_bug(Mutation::DeleteUnseen) => Some(delete(held, stamp, lost, || self.received(loaded))),
-            (Effect::Delete, _) => Some(Record::tombstone(stamp.version)),
-            (Effect::Disown, Some(lost)) if !has_bug(Mutation::NoDisowning) => disown(held.as_ref(), stamp, lost).or(held),
-            (effect, lost) => match (records::edit_of(effect), lost) {
-                (Some(change), Some(lost)) if !has_bug(Mutation::ForgetDeadline) => Some(edit(held, change, stamp, lost)),
-                (Some(change), _) => Some(Record::edited(held, change, stamp)),
-                (None, _) => held,
+        match effect {
+            Effect::Replace(entry) => Some(Record::live(stamp.version, records::live_of(&entry))),
+            Effect::Delete if loaded.is_replicated && !has_bug(Mutation::DeleteUnseen) => Some(delete(held, stamp)),
+            Effect::Delete => Some(Record::tombstone(stamp.version)),
+            effect => match records::edit_of(effect) {
+                Some(change) if loaded.is_replicated && !has_bug(Mutation::ForgetDeadline) => Some(edit(held, change, stamp)),
+                Some(change) => Some(Record::edited(held, change, stamp)),
+                None => held,
             },
         }
-    }
-
-    fn received(&self, loaded: &LoadedKey<'_>) -> Received {
-        let view = self.local.view.load();
-        let replicas = view.write_receivers(&loaded.spec.name, loaded.slot);
-        let from_replicas = replicas.map(|node| (node, self.revalidation.received_from(node))).collect();
-        Received { from_all: self.watermarks.complete_through(), from_replicas }
     }
 
     /// Stores an evictable key's record without waiting, if the cache accepts it. That settles `issued`.

@@ -78,7 +78,6 @@ use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::log::OperationLog;
 use crate::eventual::read::ReadPath;
-use crate::eventual::revalidation::Revalidation;
 use crate::eventual::write::WritePath;
 use crate::strong::path::StrongPath;
 use crate::upgrade::FormatGate;
@@ -103,7 +102,6 @@ pub(crate) struct RedisPath {
     pub(crate) reads: Arc<ReadPath>,
     pub(crate) writes: Arc<WritePath>,
     pub(crate) strong_path: Arc<StrongPath>,
-    pub(crate) revalidation: Arc<Revalidation>,
     pub(crate) formats: Arc<FormatGate>,
     pub(crate) watching: Arc<WatchService>,
     pub(crate) store: Store,
@@ -142,7 +140,7 @@ pub(crate) struct RedisState {
 }
 
 impl RedisState {
-    pub(crate) fn new(seed: u64, store: &Store, placement: Arc<Placement>, locks: SlotLocks) -> Self {
+    pub(crate) fn new(seed: u64, store: &Store, placement: Arc<Placement>) -> Self {
         let memory = Arc::<MemoryBudget>::default();
         let view_bytes_max = (store.memory_bytes_max() / 2).min(isochrone_ident::MemoryAccount::of_process().limit_bytes() / 32);
         Self {
@@ -150,7 +148,7 @@ impl RedisState {
             memory,
             refused: Arc::default(),
             scripts: Arc::new(ScriptCache::new(SCRIPT_CACHE_BYTES)),
-            locks,
+            locks: SlotLocks::default(),
             strong_locks: SlotLocks::default(),
             granted: GrantedLocks::default(),
             away: AwayHomes::default(),
@@ -226,7 +224,7 @@ impl RedisPath {
     /// Like [`Self::call`], for a request that changes no key. It gives up once the peer is unreachable.
     async fn call_while_reachable<T: DeserializeOwned>(&self, peer: NodeId, request: &RedisRequest, deadline: Instant) -> Option<T> {
         let unreachable = async {
-            while self.is_reachable(peer) {
+            while self.local.is_reachable(peer) {
                 tokio::time::sleep(REACHABILITY_POLL).await;
             }
         };

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use isochrone_config::NamespaceSpec;
 use isochrone_ident::WallMicros;
 use isochrone_redis::{Amount, Effect, Entry, Value, ValueType};
+use isochrone_replica::internal::lacks_bytes;
 use isochrone_replica::{Addend, CollectionKind, Edit, Live, Record, State};
 
 /// A list is encoded like a set, in its order. Only strong keys have lists.
@@ -51,6 +52,7 @@ pub(super) fn entry_of(record: &Record) -> Option<Entry> {
     let object = record.as_object()?.effective();
     let value = match object.collection_kind() {
         Some(kind) => collection_of(kind, object.elements(kind)),
+        None if lacks_bytes(record) => Value::RemoteString,
         None => Value::String(object.string()?),
     };
     Some(Entry { value, expires_at_ms: millis_of(object.deadline()) })
@@ -202,8 +204,6 @@ pub(super) fn commands_for(key: &[u8], mut value_type: Option<ValueType>, effect
                 expires_at_ms.into_iter().for_each(|at_ms| push("pexpireat", vec![number(at_ms)]));
             }
             Effect::Delete => push("del", Vec::new()),
-            // It removes nothing, and has this effect on a key of any type.
-            Effect::Disown => push("spop", vec![number(0)]),
             Effect::SetExpiry(None) => push("persist", Vec::new()),
             Effect::SetExpiry(Some(at_ms)) => push("pexpireat", vec![number(at_ms)]),
             Effect::Increment { by: Amount::Integer(by), .. } => push("incrby", vec![number(by)]),

@@ -93,7 +93,7 @@ impl RedisPath {
         let version = *self.state.channels.version().borrow();
         let mut acknowledged = self.state.peer_subscriptions.acknowledged.subscribe();
         let is_shared = |versions: &BTreeMap<NodeId, u64>| {
-            view.neighbours.iter().all(|peer| versions.get(peer) >= Some(&version) || !self.is_reachable(*peer))
+            view.neighbours.iter().all(|peer| versions.get(peer) >= Some(&version) || !self.local.is_reachable(*peer))
         };
         let _ = timeout(REGION_WAIT, async { acknowledged.wait_for(is_shared).await.map(drop) }).await;
     }

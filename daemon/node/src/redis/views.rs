@@ -86,7 +86,7 @@ impl CollectionViews {
     /// Caches the entry of `record`, if it is a large collection.
     pub(super) fn keep(&self, ns: &Namespace, key: &Key, record: Option<Record>, entry: Option<Entry>) {
         let (Some(record), Some(entry)) = (record, entry) else { return };
-        if matches!(entry.value, Value::String(_) | Value::List(_)) || !may_have_view(&record) {
+        if matches!(entry.value, Value::String(_) | Value::RemoteString | Value::List(_)) || !may_have_view(&record) {
             return;
         }
         let (mut cached, name, bytes) = (lock(&self.cached), (key.clone(), ns.clone()), memory_bytes(&record));

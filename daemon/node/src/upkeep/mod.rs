@@ -6,10 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isochrone_ident::{Hlc, Kind, Namespace, SLOTS, Slot, WallMicros, lock};
-use isochrone_replica::internal::stub_through;
 use isochrone_replica::{Entry, Frontier, ReportedWatermarks, Sequence, SettledTime, State, Upkeep};
 use isochrone_store::Store;
-use isochrone_store::internal::ReplicaStore;
+use isochrone_store::internal::{ReplicaStore, ReplicatedCache};
 use isochrone_store::{Durability, Placed, Write, WriteSet};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -17,6 +16,7 @@ use crate::cluster::clock::millis;
 use crate::cluster::identity::{PROMISED, TRIMMED, cursor};
 use crate::cluster::local::LocalNode;
 use crate::cluster::watermarks::MemberWatermarks;
+use crate::eventual::cache::recovery::COLLECTED;
 use crate::eventual::log::OperationLog;
 use crate::eventual::merge::RecordToDrop;
 use crate::eventual::read::ReadPath;
@@ -56,7 +56,12 @@ pub(crate) async fn watermarks(context: Arc<StoreUpkeep>) {
     let beats_per_promise = (STABLE_PERIOD.as_millis() / context.local.options.heartbeat.as_millis().max(1)).max(1);
     for number in 1u128.. {
         beat.tick().await;
+        context.operations.recovery.update();
+        context.operations.recovery.host.update_reachability();
+        context.operations.sort_uses();
         let floor = context.local.stamp_floor();
+        // A merge can log an eviction (C2), and its caller may have stopped waiting.
+        context.operations.logged(context.store.stats().last_sequence);
         let head = *context.operations.head.borrow();
         frontier.checkpoint(floor, head);
         context.watermarks.with_horizon(|horizon| {
@@ -77,7 +82,10 @@ pub(crate) async fn watermarks(context: Arc<StoreUpkeep>) {
 /// Both take effect only once they are durable. Otherwise a trimmed operation could reappear after a crash, be sent again, and resurrect a
 /// key whose tombstone has been dropped.
 async fn promise(context: &StoreUpkeep, frontier: &mut Frontier, head: Sequence) {
-    context.anti_entropy.bound_log(head);
+    let recovery = &context.operations.recovery;
+    if recovery.is_log_restored() {
+        context.anti_entropy.bound_log(head);
+    }
     if context.redis.strong_path.strong.store.stats().is_full {
         context.store.give_up_disk_space();
     }
@@ -88,9 +96,9 @@ async fn promise(context: &StoreUpkeep, frontier: &mut Frontier, head: Sequence)
     let delivered = if context.local.options.has_planted_bug(Mutation::LapseIsDelivery) { trimmed } else { delivered };
     let (trimmed, delivered) =
         if context.local.options.has_planted_bug(Mutation::TrimUndelivered) { (head, head) } else { (trimmed, delivered) };
-    let revalidation = &context.anti_entropy.revalidation;
-    let cache_progress = revalidation.checkpoint();
-    let stable_through = if revalidation.is_pending() { Hlc::ZERO } else { frontier.passed(delivered) };
+
+    let cache_progress = recovery.checkpoint();
+    let stable_through = if recovery.is_pending() { Hlc::ZERO } else { frontier.passed(delivered) };
     let promised = lock(&context.watermarks.horizon).heard(context.local.id()).stable_through;
     let stable_through = context.reads.copies.promise_max().map_or(stable_through, |max| stable_through.min(max)).max(promised);
     // Read under one lock, because a position acknowledged before an epoch change says nothing about what the peer needs after it.
@@ -103,12 +111,16 @@ async fn promise(context: &StoreUpkeep, frontier: &mut Frontier, head: Sequence)
     facts.extend(cursors.into_iter().map(|(peer, sequence)| (cursor(peer), Some(wire::encode(&(phase, sequence))))));
     facts.extend(context.anti_entropy.record_lapses());
     facts.extend(cache_progress);
+    let collected = context.watermarks.collectable_through().max(context.store.collected_through());
+    facts.push((COLLECTED, Some(wire::encode(&collected))));
     let set = WriteSet { facts, durability: Durability::AtOnce, ..WriteSet::default() };
     if let Err(error) = context.store.commit(set).await {
         tracing::warn!(%error, "cannot persist the stable time; tombstones will be kept longer");
         return;
     }
     context.store.trim_log(trimmed);
+    context.store.collect_through(collected);
+    context.operations.announcements.forget_delivered(highest);
     context
         .watermarks
         .with_horizon(|horizon| horizon.hear(context.local.id(), ReportedWatermarks { sent_through: Hlc::ZERO, stable_through }));
@@ -199,9 +211,10 @@ fn to_drop(context: &StoreUpkeep, slot: Slot, entries: &[Entry], now: WallMicros
         let record = &entry.record;
         let is_spent = record.as_typed().map(|typed| typed.is_spent(now, skew_ms, stable));
         if !view.receives_writes(context.local.id(), &entry.ns, slot) {
-            // This node derives its next dot from a state that contains its own dots, so that state must stay (E3).
+            // This node derives its next dot from a state that contains its own dots, so that state must stay (E3). In a cache, it reads that
+            // state from a replica.
             let is_needed = is_spent == Some(false) && record.as_typed().is_some_and(|typed| typed.has_dots_of(context.local.id()));
-            return record.version.hlc <= own_stable && !is_needed;
+            return record.version.hlc <= own_stable && (!is_needed || view.is_evictable(&entry.ns));
         }
         let (gone, is_final) = match is_spent.filter(|_| entry.kind != Kind::Value) {
             Some(is_spent) => (is_spent, horizon.may_forget(record.version)),
@@ -212,12 +225,7 @@ fn to_drop(context: &StoreUpkeep, slot: Slot, entries: &[Entry], now: WallMicros
         };
         gone && (is_final || context.local.options.has_planted_bug(Mutation::ForgetUnstable))
     };
-    let forget = |e: &Entry| {
-        if let Some(through) = stub_through(&e.record) {
-            context.store.record_loss(slot, through);
-        }
-        (slot, e.ns.clone(), e.kind, e.key.clone(), e.record.version)
-    };
+    let forget = |e: &Entry| (slot, e.ns.clone(), e.kind, e.key.clone(), e.record.version);
     entries.iter().filter(should_drop).map(forget).collect()
 }
 

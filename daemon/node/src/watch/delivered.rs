@@ -81,7 +81,14 @@ mod tests {
     }
 
     fn shown(revision: u64, happened: ChangeKind) -> ObservedState {
-        ObservedState { version: revision_version(revision), happened, expires: None, is_doubtful: false, earlier: Vec::new() }
+        ObservedState {
+            version: revision_version(revision),
+            happened,
+            expires: None,
+            is_doubtful: false,
+            is_eviction: false,
+            earlier: Vec::new(),
+        }
     }
 
     #[test]

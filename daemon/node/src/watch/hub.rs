@@ -8,7 +8,7 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use isochrone_command::internal::KeyListener;
-use isochrone_command::{ChangeKind, Refusal, WatchEvent, WatchReceiver, watch_queue};
+use isochrone_command::{ChangeKind, Refusal, WatchReceiver, watch_queue};
 use isochrone_ident::{Hlc, Incarnation, Key, Kind, Namespace, NodeId};
 use isochrone_replica::{ChangePosition, ChangeRecord, ClusterTag, Coverage, Cursor, Session, Since, UnreplicatedWrites};
 use tokio::sync::{mpsc, oneshot};
@@ -247,7 +247,7 @@ impl WatchHub {
                 self.ahead.note(&key, &shown);
                 self.record_delivery(&key, &shown);
                 let cursor = catch_up_cursor(&self.context, &self.ns, &self.seen, &backlog.from);
-                backlog.out.owe(&Arc::new(WatchEvent::new(key, shown.version, shown.happened, cursor)));
+                backlog.out.owe(&shown.into_event(key, cursor));
             }
         }
         if backlog.out.is_gone() {
@@ -385,8 +385,10 @@ impl WatchHub {
         let overflowed = if self.is_strong {
             self.deliver_writes(key, shown)
         } else {
-            let event = Arc::new(WatchEvent::new(key.clone(), shown.version, shown.happened, self.cursor()));
-            self.watchers.tell(&event, shown.is_doubtful, |from| catch_up_cursor(&self.context, &self.ns, &self.seen, from))
+            let is_doubtful = shown.is_doubtful;
+            self.watchers.tell(&shown.into_event(key.clone(), self.cursor()), is_doubtful, |from| {
+                catch_up_cursor(&self.context, &self.ns, &self.seen, from)
+            })
         };
         if overflowed > 0 {
             metrics::counter!("isochrone_watch_gaps_total", "reason" => "slow").increment(overflowed);

@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
-use isochrone_command::{ChangeKind, Refusal, revision_version};
+use isochrone_command::{ChangeKind, Refusal, WatchEvent, revision_version};
 use isochrone_config::{Mode, Retention};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Version, WallMicros};
 use isochrone_quorum::{Content, Effect, Envelope, KeyName, Outcome, Proposal, ProposalKind, Revision};
-use isochrone_replica::{ChangeRecord, Record, Session};
+use isochrone_replica::internal::{evicted_through, lacks_bytes};
+use isochrone_replica::{ChangeRecord, Record, RedisObject, Session};
+use isochrone_store::internal::ReplicatedCache;
 use tokio::time::Instant;
 
 use super::history::{EarlierWrite, UndeliveredWrites};
@@ -27,6 +29,8 @@ pub(super) struct ReplicaBehind;
 pub(super) struct ObservedState {
     pub(super) version: Version,
     pub(super) happened: ChangeKind,
+    /// Whether a delete is an eviction (C12).
+    pub(super) is_eviction: bool,
     /// When the value expires, excluding the allowed clock skew.
     pub(super) expires: Option<WallMicros>,
     /// Whether the replica that was read may lack a later version, which a watcher has seen at another daemon.
@@ -37,7 +41,15 @@ pub(super) struct ObservedState {
 
 impl ObservedState {
     fn new(version: Version, happened: ChangeKind) -> Self {
-        Self { version, happened, expires: None, is_doubtful: false, earlier: Vec::new() }
+        Self { version, happened, is_eviction: false, expires: None, is_doubtful: false, earlier: Vec::new() }
+    }
+
+    pub(super) fn into_event(self, key: Key, cursor: Arc<str>) -> Arc<WatchEvent> {
+        Arc::new(if self.is_eviction {
+            WatchEvent::eviction(key, self.version, cursor)
+        } else {
+            WatchEvent::new(key, self.version, self.happened, cursor)
+        })
     }
 
     /// Whether this is the state of a strong key.
@@ -48,6 +60,15 @@ impl ObservedState {
     /// The state of an eventual record, or `None` for a counter, set, map or register.
     fn of_record(record: Record, now: WallMicros, skew_ms: u64) -> Option<Self> {
         let (version, expires) = (Some(record.version).filter(|_| record.kind() == Kind::Value)?, record.expires_at());
+        if evicted_through(&record).is_some() || (lacks_bytes(&record) && record.is_visible(now, skew_ms)) {
+            return Some(Self { is_eviction: true, ..Self::new(version, ChangeKind::Delete) });
+        }
+        // What remains of an expired value has only its deadline.
+        let expires = record
+            .as_object()
+            .and_then(RedisObject::deadline)
+            .filter(|at| at.plus_millis(skew_ms) <= now && version.hlc.wall() < *at)
+            .or(expires);
         Some(match record.into_visible(now, skew_ms) {
             Some(live) => Self { expires, ..Self::new(version, ChangeKind::Put(live.value)) },
             // An object whose last element was removed expires at time zero.
@@ -93,8 +114,8 @@ impl WatchService {
         })
     }
 
-    /// The state of a changed key that has no record, because it expired or its tombstone was collected. In an evictable namespace the
-    /// record may still exist elsewhere, so only an expiry is reported.
+    /// The state of a changed key that has no record, because it expired or its tombstone was collected. A lone daemon
+    /// keeps no record of an eviction. A cache that is recovering reports the key once it has it back.
     ///
     /// The key's last version is lost too. It is at or after the logged change, and a watcher may have received it. No write at or before
     /// the stable watermark can still arrive, and every locally collected record was written by then, so the event uses that time. Another
@@ -103,7 +124,12 @@ impl WatchService {
         let is_durable = self.local.view.load().namespace(ns).is_some_and(|spec| spec.keeping == Retention::Durable);
         let happened = if noted.is_expiry { ChangeKind::Expire } else { ChangeKind::Delete };
         let version = Version { hlc: noted.version.hlc.max(self.watermarks.stable()), ..noted.version };
-        (noted.is_expiry || is_durable).then(|| ObservedState { is_doubtful: !is_here, ..ObservedState::new(version, happened) })
+        let is_eviction = !noted.is_expiry && !is_durable && self.local.view.load().members.len() == 1;
+        (noted.is_expiry || is_durable || self.store.unrecovered_loss().is_none()).then(|| ObservedState {
+            is_eviction,
+            is_doubtful: !is_here,
+            ..ObservedState::new(version, happened)
+        })
     }
 
     /// Reads a key's state, no older than the logged change. Retries until a replica responds. Returns `None` if there is nothing to

@@ -46,7 +46,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use isochrone_ident::{Hlc, Incarnation, Kind, Namespace, NodeId, Slot, WallMicros, lock};
+use isochrone_ident::{Hlc, Incarnation, Kind, Namespace, NodeId, Slot, Version, WallMicros, lock};
 use isochrone_replica::{ChangeRecord, Entry, Recent, State};
 use isochrone_store::Changed;
 use isochrone_store::Store;
@@ -58,6 +58,7 @@ use crate::cluster::local::LocalNode;
 use crate::cluster::sessions::SessionTokens;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::read::ReadPath;
+use crate::options::Mutation;
 use crate::strong::path::StrongPath;
 use hub::JoinRequest;
 use listeners::KeyListeners;
@@ -161,8 +162,8 @@ impl OpenWatches {
 impl WatchService {
     /// Logs the changes of a commit. The committer calls this before the commit is acknowledged.
     ///
-    /// Only slots whose reads this daemon serves are logged, because their replicas report the others. Collected and evicted records are
-    /// skipped: a delete or expiry was logged earlier.
+    /// Only slots whose reads this daemon serves are logged, because their replicas report the others. Collected records are
+    /// skipped: a delete, eviction or expiry was logged earlier.
     pub(crate) fn note_commit(&self, changed: &[Changed]) {
         let view = self.local.view.load();
         let is_own = |change: &&Changed| {
@@ -175,15 +176,30 @@ impl WatchService {
         self.watches.eventual.note(changed.iter().filter(is_own).map(|change| (&change.ns, noted(change))));
     }
 
+    /// Logs the values that the cache has given up without a commit (C12).
+    pub(crate) fn note_evicted(&self, evicted: &[Changed]) {
+        if !self.local.options.has_planted_bug(Mutation::EvictUnnoticed) {
+            self.note_uncommitted(evicted, false);
+        }
+    }
+
     /// Logs the expired values that a full cache has evicted before the sweep reached them.
     pub(crate) fn note_evicted_expired(&self, expired: &[Changed]) {
+        self.note_uncommitted(expired, true);
+    }
+
+    fn note_uncommitted(&self, changes: &[Changed], is_expiry: bool) {
         let view = self.local.view.load();
         let at = Hlc::at(self.local.now());
         let is_own = |change: &&Changed| {
             change.kind == Kind::Value && view.namespace(&change.ns).is_some_and(|spec| view.reads_here(spec, change.slot))
         };
-        let noted = |change: &Changed| ChangeRecord { key: change.key.clone(), version: change.version, at, is_expiry: true };
-        self.watches.eventual.note(expired.iter().filter(is_own).map(|change| (&change.ns, noted(change))));
+        let noted = |change: &Changed| {
+            // An eviction without a record must follow the write that watchers have seen.
+            let hlc = if change.removed && !is_expiry { change.version.hlc.next() } else { change.version.hlc };
+            ChangeRecord { key: change.key.clone(), version: Version { hlc, ..change.version }, at, is_expiry }
+        };
+        self.watches.eventual.note(changes.iter().filter(is_own).map(|change| (&change.ns, noted(change))));
     }
 
     /// Logs the expired and flushed values among those that the sweep has reached. They will soon be collected, so this is the last chance to notify

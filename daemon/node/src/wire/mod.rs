@@ -1,5 +1,6 @@
 //! The data messages between nodes, encoded with `postcard`. The mesh negotiates the wire version through ALPN (M3).
 
+pub(crate) mod cache;
 pub(crate) mod departure;
 pub(crate) mod error;
 pub(crate) mod frames;
@@ -18,6 +19,7 @@ use isochrone_replica::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+use crate::wire::cache::{KeyTags, PackedEviction};
 use crate::wire::error::ExchangeError;
 
 /// The text with which every release rejects a service that it does not run. Callers match on it to detect a daemon without a proxy.
@@ -83,7 +85,7 @@ pub(crate) const CERTIFICATES: ServiceId = ServiceId(48);
 pub(crate) const WATERMARKS: ServiceId = ServiceId(49);
 /// Calls for Redis commands, and the stream of published messages. Since cluster format 3.
 pub(crate) const REDIS: ServiceId = ServiceId(50);
-/// The versions of a cache's recent entries (C2). Since cluster format 4.
+/// The versions of a cache's recent entries. Only release 0.5.0 calls it.
 pub(crate) const REVALIDATE: ServiceId = ServiceId(51);
 /// The receiver's system time (E4). The request is empty. Earlier releases refuse it.
 pub(crate) const CLOCK: ServiceId = ServiceId(52);
@@ -95,6 +97,10 @@ pub(crate) const COUNT_EXPIRING: ServiceId = ServiceId(55);
 pub(crate) const SUBSCRIPTIONS: ServiceId = ServiceId(56);
 /// A member requests its next HTTPS certificate: the names and a public key. The response is a PEM chain. Since cluster format 8.
 pub(crate) const RENEW_HTTPS: ServiceId = ServiceId(57);
+/// Calls about evictable keys. Since cluster format 8.
+pub(crate) const EVICTABLE: ServiceId = ServiceId(58);
+/// Like [`PULL`], without the bytes that replication would not send either (C8). Since cluster format 8.
+pub(crate) const PULL_KEYS: ServiceId = ServiceId(59);
 
 /// Watermarks that hold for every receiver: of one member, or the minimum of several.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -156,6 +162,8 @@ pub(crate) enum ReplicationMessage {
         /// The zstd frame.
         bytes: Bytes,
     },
+    /// Evictable keys that clients have read (C9). Since cluster format 8.
+    Uses(isochrone_store::internal::UseReport, KeyTags),
 }
 
 /// The replicated update of one key.
@@ -186,14 +194,16 @@ pub(crate) enum ItemBody {
         /// Its causal dependencies (E9).
         causes: Option<Arc<Causes>>,
     },
-    /// The sender does not have the contents of an evictable write. The receiver drops the key, unless it has that write or began the key
-    /// later (C2). Since cluster format 4.
+    /// The sender does not have the contents of an evictable write. The receiver evicts the key, unless it has that write or a later
+    /// plain one (C11). Since cluster format 4.
     Invalidate {
         /// The writer.
         node: NodeId,
         /// The write's time.
         at: Hlc,
     },
+    /// The sender's evictions of this key and of others. The receiver unpacks them into states first. Since cluster format 8.
+    Evictions(Vec<PackedEviction>),
 }
 
 impl ReplicationItem {
@@ -202,6 +212,7 @@ impl ReplicationItem {
         match &self.what {
             ItemBody::State(record) => record.latest(),
             ItemBody::Invalidate { at, .. } => *at,
+            ItemBody::Evictions(_) => Hlc::ZERO,
             ItemBody::Delta { version, delta, causes } => {
                 let caused = causes.as_ref().map_or(Hlc::ZERO, |causes| causes.latest());
                 version.hlc.max(delta.latest()).max(caused)
@@ -213,7 +224,7 @@ impl ReplicationItem {
     pub(crate) fn has_credible_causes(&self) -> bool {
         match &self.what {
             ItemBody::State(record) => record.has_credible_causes(),
-            ItemBody::Delta { .. } | ItemBody::Invalidate { .. } => true,
+            ItemBody::Delta { .. } | ItemBody::Evictions(_) | ItemBody::Invalidate { .. } => true,
         }
     }
 
@@ -222,6 +233,7 @@ impl ReplicationItem {
         let what = match &self.what {
             ItemBody::State(record) => record.bytes(),
             ItemBody::Invalidate { .. } => size_of::<(NodeId, Hlc)>(),
+            ItemBody::Evictions(list) => size_of_val(list.as_slice()),
             ItemBody::Delta { delta, .. } => postcard::experimental::serialized_size(delta).unwrap_or(0),
         };
         what + self.key.as_bytes().len()

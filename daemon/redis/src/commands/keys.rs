@@ -31,7 +31,7 @@ pub(super) fn renamenx(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Resul
 }
 
 fn move_key(batch: &mut Batch<'_>, source: &[u8], destination: &[u8], replace: bool) -> Result<bool> {
-    if !batch.exists(source)? {
+    if !batch.load_bytes(source)? {
         return Err(error("ERR no such key"));
     }
     Ok(source != destination && copy_key(batch, "rename", source, destination, replace)? && batch.delete(source)?)
@@ -54,6 +54,9 @@ pub(super) fn copy(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Re
 }
 
 fn copy_key(batch: &mut Batch<'_>, command: &'static str, source: &[u8], destination: &[u8], replace: bool) -> Result<bool> {
+    if !batch.load_bytes(source)? {
+        return Ok(false);
+    }
     let Some(entry) = batch.get(source)?.cloned() else { return Ok(false) };
     if !replace && batch.exists(destination)? {
         return Ok(false);

@@ -19,7 +19,7 @@ mod table;
 pub(crate) mod unsupported;
 
 use crate::batch::Batch;
-use crate::failure::{Failure, Result, excerpt, wrong_arity};
+use crate::failure::{Result, excerpt, wrong_arity};
 use crate::number::parse_integer;
 use crate::reply::Reply;
 
@@ -46,8 +46,6 @@ pub struct Command {
 enum Access {
     Read,
     Write,
-    /// Removes elements.
-    Remove,
     Publish,
     /// Runs or manages scripts, and cannot be called from one.
     Script {
@@ -98,7 +96,7 @@ impl Command {
 
     /// Whether it can change keys or publish.
     pub fn may_write(&self) -> bool {
-        matches!(self.access, Access::Write | Access::Remove | Access::Publish | Access::Script { writes: true })
+        matches!(self.access, Access::Write | Access::Publish | Access::Script { writes: true })
     }
 
     /// Its position in [`all`](Self::all).
@@ -185,28 +183,7 @@ impl Command {
         if self.needs_strong_keys {
             self.keys(arguments).try_for_each(|key| batch.require_strong(self.name, key))?;
         }
-        let written_before = batch.written_bytes();
-        let removes = self.access == Access::Remove;
-        let reply = match (self.handler)(batch, arguments) {
-            // The command might have succeeded on what was evicted.
-            Err(Failure::Error(message))
-                if ((removes && message.starts_with("WRONGTYPE")) || message == "ERR no such key")
-                    && batch.keyspace.may_have_lost(arguments[1]) =>
-            {
-                Reply::error(&message)
-            }
-            reply => reply?,
-        };
-        if removes || (self.access == Access::Write && batch.written_bytes() == written_before) {
-            // In Redis, what a primary has evicted is gone from its replicas too. So it must not outlive `HDEL`, `EXPIRE` or `SET XX`.
-            if let Some(key) = self.keys(arguments).next()
-                && batch.keyspace.may_have_lost(key)
-                && (removes || !batch.exists(key)?)
-            {
-                batch.write(key, crate::Effect::Disown)?;
-            }
-        }
-        Ok(reply)
+        (self.handler)(batch, arguments)
     }
 }
 

@@ -62,7 +62,7 @@ pub(super) fn set(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Rep
     }
     let expires_at_ms = expiry.map(|expiry| parse_expiry(batch, expiry, "set")).transpose()?;
     let old = return_old.then(|| get(batch, arguments)).transpose()?;
-    if (nx || xx) && batch.exists(key)? == nx {
+    if (nx && batch.is_readable(key)?) || (xx && !batch.exists(key)?) {
         return Ok(old.unwrap_or(Reply::Nil));
     }
     if keep_expiry {
@@ -122,7 +122,7 @@ pub(super) fn mset(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Re
 
 pub(super) fn msetnx(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
     for [key, _] in pairs(&arguments[1..], "msetnx")? {
-        if batch.exists(key)? {
+        if batch.is_readable(key)? {
             return Ok(Reply::flag(false));
         }
     }
@@ -134,12 +134,14 @@ pub(super) fn strlen(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<
 }
 
 pub(super) fn append(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+    batch.load_bytes(arguments[1])?;
     let offset = batch.string(arguments[1])?.map_or(0, Bytes::len);
     overwrite(batch, arguments[1], offset, arguments[2])
 }
 
 pub(super) fn setrange(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
     let offset = usize::try_from(integer(arguments[2])?).map_err(|_| error("ERR offset is out of range"))?;
+    batch.load_bytes(arguments[1])?;
     if arguments[3].is_empty() { strlen(batch, arguments) } else { overwrite(batch, arguments[1], offset, arguments[3]) }
 }
 
@@ -181,13 +183,13 @@ pub(super) fn decrby(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<
 }
 
 fn add(batch: &mut Batch<'_>, key: &[u8], by: i64) -> Result<Reply> {
-    let sum = batch.string(key)?.map_or(Ok(0), |value| integer(value))?.checked_add(by).ok_or(OVERFLOW)?;
+    let sum = batch.counter(key)?.map_or(Ok(0), integer)?.checked_add(by).ok_or(OVERFLOW)?;
     let result = owned(itoa::Buffer::new().format(sum).as_bytes());
     batch.write(key, Effect::Increment { by: Amount::Integer(by), result }).map(|()| Reply::Integer(sum))
 }
 
 pub(super) fn incrbyfloat(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    let current = batch.string(arguments[1])?.map_or(Some(LongDouble::ZERO), |value| LongDouble::parse(value)).ok_or(NOT_FLOAT)?;
+    let current = batch.counter(arguments[1])?.map_or(Some(LongDouble::ZERO), LongDouble::parse).ok_or(NOT_FLOAT)?;
     let by = LongDouble::parse(arguments[2]).ok_or(NOT_FLOAT)?;
     let result = Bytes::from(current.format_sum(by).ok_or(NOT_FINITE)?);
     batch.write(arguments[1], Effect::Increment { by: Amount::Float(by.to_f64()), result: result.clone() })?;

@@ -44,6 +44,9 @@ pub enum Value {
     SortedSet(Arc<SortedSet>),
     /// A sequence.
     List(Arc<List>),
+    /// A string whose bytes only another replica has. The key exists, but reading it is a miss.
+    #[doc(hidden)]
+    RemoteString,
 }
 
 /// What `TYPE` reports.
@@ -79,7 +82,7 @@ impl Value {
     /// Its type.
     pub fn value_type(&self) -> ValueType {
         match self {
-            Self::String(_) => ValueType::String,
+            Self::String(_) | Self::RemoteString => ValueType::String,
             Self::Hash(_) => ValueType::Hash,
             Self::Set(_) => ValueType::Set,
             Self::SortedSet(_) => ValueType::SortedSet,
@@ -90,7 +93,7 @@ impl Value {
     /// A string counts as one element.
     pub(crate) fn element_count(&self) -> usize {
         match self {
-            Self::String(_) => 1,
+            Self::String(_) | Self::RemoteString => 1,
             Self::Hash(hash) => hash.len(),
             Self::Set(set) => set.len(),
             Self::SortedSet(set) => set.len(),
@@ -101,6 +104,7 @@ impl Value {
     pub(crate) fn payload_bytes(&self) -> usize {
         match self {
             Self::String(string) => string.len(),
+            Self::RemoteString => 0,
             Self::Hash(hash) => hash.payload_bytes(),
             Self::Set(set) => set.table().name_bytes(),
             Self::SortedSet(set) => set.table().name_bytes() + set.len() * size_of::<f64>(),

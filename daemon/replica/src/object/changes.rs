@@ -1,4 +1,4 @@
-//! The recent changes of a large object, as a [`Delta`] that names the state on which it builds (C1).
+//! The recent changes of a large object, as a [`Delta`] that names the state on which it builds (C2).
 //!
 //! A replica that keeps a key receives all of its writes. So it has the state if it has the oldest part of it, the *anchor*.
 
@@ -14,8 +14,8 @@ use crate::{Delta, Record, State, Typed};
 
 /// The oldest part that the sender had.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Anchor {
-    pub(super) at: Hlc,
+struct Anchor {
+    at: Hlc,
     node: NodeId,
     /// The element's kind and name, or `None` for a string.
     element: Option<(u8, Bytes)>,
@@ -25,16 +25,17 @@ pub(super) struct Anchor {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ObjectChanges {
     part: Arc<Typed>,
-    pub(super) anchor: Anchor,
+    anchor: Anchor,
 }
 
 impl ObjectChanges {
     /// The delta for a replica that has the writes of `node` up to `since`. `None` if it needs the whole object.
     #[must_use]
     pub fn since(object: &RedisObject, node: NodeId, since: Hlc) -> Option<Delta> {
-        let (dot, element) = match object.string {
-            Some(_) => (Dot::of(object.base), None),
-            None => object.elements.oldest().map(|(dot, item)| (dot, Some((item.kind as u8, item.name.clone()))))?,
+        let (dot, element) = if object.has_string() {
+            (Dot::of(object.base), None)
+        } else {
+            object.elements.oldest().map(|(dot, item)| (dot, Some((item.kind as u8, item.name.clone()))))?
         };
         if dot.at > since {
             return None;
@@ -56,28 +57,14 @@ impl ObjectChanges {
         Record { version, state: State::Typed(Arc::clone(&self.part)), causes: None }
     }
 
-    /// Whether the whole state that their sender has now includes these changes. It may have lost the key since. Or it may only have
-    /// removed the anchor without a trace, which must not be taken for a loss (C5).
-    #[must_use]
-    pub fn are_included_in(&self, record: &Record) -> bool {
-        let Some(object) = self.intact(record) else { return self.builds_on(record) };
-        let mut writers = self.part.as_object().into_iter().flat_map(RedisObject::writers);
-        self.builds_on(record) || writers.all(|(node, at)| object.latest_of(node) >= Some(at))
-    }
-
-    /// The object of `held`, unless a cache may have lost the anchor from it.
-    pub(super) fn intact<'a>(&self, held: &'a Record) -> Option<&'a RedisObject> {
-        held.as_object().filter(|object| !object.is_stub && object.lost_through < self.anchor.at)
-    }
-
     /// Whether `held` has the anchor, or a write that removed it.
     #[must_use]
     pub fn builds_on(&self, held: &Record) -> bool {
-        let Some(object) = RedisObject::of_record(held).filter(|object| !object.is_stub) else { return false };
+        let Some(object) = RedisObject::of_record(held) else { return false };
         let anchor = Dot { at: self.anchor.at, node: self.anchor.node };
         let base = Dot::of(object.base);
         let Some((kind, name)) = &self.anchor.element else {
-            return anchor < base || object.deletion.removes(None, anchor) || (anchor == base && object.string.is_some());
+            return anchor < base || object.deletion.removes(None, anchor) || (anchor == base && object.has_string());
         };
         let Some(&kind) = CollectionKind::ALL.get(usize::from(*kind)) else { return false };
         let element = object.elements.get(kind, name);

@@ -3,7 +3,8 @@
 //! ```text
 //!   object   time and node of the latest write, body
 //!   body     mask of parts, created, [base], [string], [expiry], [settled], [writers], [counter], [number of elements, each: kind, name, element]
-//!            since cluster format 4: [second mask, [seen expiry], [latest delete], [received], [lost through]]
+//!            since cluster format 4: [second mask, [seen expiry], [latest delete], [received], [a time that only 0.5.0 writes]]
+//!            since cluster format 8, the second mask also says whether the base is an eviction, and whether the string is remote
 //!   element  twice the number of writes, plus 1 if it has runs
 //!            each write: dot, [removed at], [position], value
 //!            [number of runs, each: start, total, [removed total, removed at], [result]]
@@ -23,6 +24,8 @@ use crate::Live;
 const NO_FLAGS: [bool; 2] = [false; 2];
 /// Starts the short form of a packed counter. No mask of parts has this bit.
 const PACKED_COUNTER: u8 = 1 << 7;
+/// Starts that of an eviction.
+const PACKED_EVICTION: u8 = PACKED_COUNTER + 1;
 
 struct Encoder<'a> {
     output: &'a mut Vec<u8>,
@@ -265,12 +268,17 @@ fn sole_run(latest: Dot, created: Hlc, integer: i128) -> Run {
 }
 
 impl RedisObject {
-    /// Like [`encode_body`](Self::encode_body), but shorter for a counter with one writer. It is for memory only, and may change between
-    /// releases.
+    /// Like [`encode_body`](Self::encode_body), but shorter for an eviction, and for a counter with one writer. It is for memory
+    /// only, and may change between releases.
     pub fn pack(&self, version: Version, output: &mut Vec<u8>) {
         let Self { base, string, expiry, created, counter: Element { writes, runs }, elements, writers, settled, .. } = self;
         let latest = Dot::of(version);
-        let has_only_runs = (*base, *expiry, *settled) == Default::default()
+        if self.is_evicted && *self == Self::eviction(base.hlc.previous(), version) {
+            output.push(PACKED_EVICTION);
+            return Encoder { output, latest, nodes: Vec::new() }.time(base.hlc.previous());
+        }
+        let has_only_runs = (*expiry, *settled) == Default::default()
+            && *base == Version { hlc: base.hlc, ..Version::default() }
             && string.is_none()
             && writes.is_empty()
             && elements.len() == 0
@@ -281,6 +289,7 @@ impl RedisObject {
             {
                 output.push(PACKED_COUNTER);
                 let mut encoder = Encoder { output, latest, nodes: Vec::new() };
+                encoder.time(base.hlc);
                 encoder.time(*created);
                 encoder.signed(run.total.integer);
             }
@@ -291,11 +300,15 @@ impl RedisObject {
     /// Decodes what [`pack`](Self::pack) wrote with the same version.
     #[must_use]
     pub fn unpack(version: Version, input: &[u8]) -> Option<Self> {
-        let [PACKED_COUNTER, input @ ..] = input else { return Self::decode_body(version, input) };
+        let [form @ (PACKED_COUNTER | PACKED_EVICTION), input @ ..] = input else { return Self::decode_body(version, input) };
         let mut decoder = Decoder { input, latest: Dot::of(version), nodes: Vec::new() };
+        if *form == PACKED_EVICTION {
+            return Some(Self::eviction(decoder.time()?, version));
+        }
+        let base = Version { hlc: decoder.time()?, ..Version::default() };
         let created = decoder.time()?;
         let counter = Element { writes: Vec::new(), runs: vec![sole_run(decoder.latest, created, decoder.signed()?)] };
-        Some(Self { created, counter, writers: [(version.node, version.hlc)].into(), ..Self::default() })
+        Some(Self { base, created, counter, writers: [(version.node, version.hlc)].into(), ..Self::default() })
     }
 
     /// Appends the object's encoding to `output`.
@@ -354,8 +367,8 @@ impl RedisObject {
     }
 
     fn second_mask(&self) -> u8 {
-        let Self { seen_expiry, deletion, lost_through, is_stub, .. } = self;
-        mask_of(&[seen_expiry.is_some(), deletion.latest.is_some(), !deletion.received.is_empty(), *lost_through != Hlc::ZERO, *is_stub])
+        let Self { seen_expiry, deletion, is_evicted, is_remote, .. } = self;
+        mask_of(&[seen_expiry.is_some(), deletion.latest.is_some(), !deletion.received.is_empty(), false, false, *is_evicted, *is_remote])
     }
 
     fn encode_format_4(&self, encoder: &mut Encoder<'_>) {
@@ -369,19 +382,23 @@ impl RedisObject {
         if !self.deletion.received.is_empty() {
             encoder.writers(&self.deletion.received);
         }
-        if self.lost_through != Hlc::ZERO {
-            encoder.time(self.lost_through);
-        }
     }
 
     fn decode_format_4(&mut self, decoder: &mut Decoder<'_>) -> Option<()> {
-        let mask = decoder.number::<u8>().filter(|mask| (1..1 << 5).contains(mask))?;
-        let [has_expiry, has_delete, has_received, has_loss, is_stub] = std::array::from_fn(|bit| mask >> bit & 1 != 0);
+        let mask = decoder.number::<u8>().filter(|mask| (1..1 << 7).contains(mask))?;
+        let [has_expiry, has_delete, has_received, has_loss, is_stub, is_evicted, is_remote] =
+            std::array::from_fn(|bit| mask >> bit & 1 != 0);
         self.seen_expiry = decoder.part(has_expiry, |decoder| decoder.expiry().map(Some))?;
         self.deletion.latest = decoder.part(has_delete, |decoder| decoder.dot().map(|(dot, _)| Some(dot)))?;
         self.deletion.received = decoder.part(has_received, Decoder::writers)?;
-        self.lost_through = decoder.part(has_loss, Decoder::time)?;
-        self.is_stub = is_stub;
+        self.is_evicted = is_evicted;
+        self.is_remote = is_remote && self.string.is_none();
+        decoder.part(has_loss, Decoder::time)?;
+        // Release 0.5.0 has a stub for writes that it has lost. It counts as a delete of them.
+        if is_stub && self.base.hlc < decoder.latest.at {
+            self.reset_to(super::after(decoder.latest.at));
+            self.note_write(decoder.latest.node, self.base.hlc);
+        }
         Some(())
     }
 

@@ -8,7 +8,7 @@ use std::cell::Cell;
 use isochrone_ident::{Hlc, NodeId, WallMicros};
 
 use super::element::Dot;
-use super::{CollectionKind, EditStamp, RedisObject, after};
+use super::{CollectionKind, EditStamp, RedisObject};
 use crate::{Record, State};
 
 /// Younger members are not [condensed](RedisObject::condense_removals). That limits how often all elements are visited.
@@ -44,42 +44,23 @@ impl Deletion {
     }
 }
 
-/// The writes that a replica has received, whether or not it still stores them.
-#[derive(Debug, Clone, Default)]
-pub struct Received {
-    /// Those of all nodes up to this time.
-    pub from_all: Hlc,
-    /// Those of the key's replicas, each up to its own time.
-    pub from_replicas: Vec<(NodeId, Hlc)>,
-}
-
-/// Deletes a key at a replica, in cluster format 4. A cache may have lost the key's writes up to `lost_through`.
+/// Deletes a key at a replica, in cluster format 4.
 #[must_use]
-pub fn delete(held: Option<Record>, stamp: &EditStamp, lost_through: Hlc, received: impl FnOnce() -> Received) -> Record {
+pub fn delete(held: Option<Record>, stamp: &EditStamp) -> Record {
     let object = held.as_ref().and_then(RedisObject::of_record);
     if object.is_some_and(|object| object.is_string() || object.collection_kind() == Some(CollectionKind::Hash)) {
         return Record::tombstone(stamp.version);
     }
     let dot = Dot::of(stamp.version);
     Record::changed(held, |object| {
-        object.begin_after_loss(lost_through);
         object.note_write(dot.node, dot.at);
-        let mut deletion = Deletion { latest: Some(dot), received: object.writers().collect() };
-        if object.lost_through > object.base.hlc {
-            let Received { from_all, from_replicas } = received();
-            deletion.received.extend(from_replicas.into_iter().map(|(node, at)| (node, at.min(object.lost_through))));
-            object.reset_to(after(from_all.min(object.lost_through)));
-            deletion.reset_to(Dot::of(object.base));
-        }
-        object.apply_deletion(&deletion);
+        object.apply_deletion(&Deletion { latest: Some(dot), received: object.writers().collect() });
         // These members came through a third node, and may have overtaken earlier ones of their writer.
         object.elements.clone().for_each(&mut |item| {
             let mut element = item.element.clone();
             element.remove(dot.at);
             object.elements.insert(item.kind, item.name.clone(), element);
         });
-        // A stub would also drop the members that were never received.
-        object.is_stub = false;
     })
 }
 
@@ -112,7 +93,7 @@ impl RedisObject {
             return;
         }
         if deletion.removes(None, Dot::of(self.base)) {
-            self.string = None;
+            self.drop_string();
         }
         self.counter = self.counter.filtered(|dot, _| !deletion.removes(None, dot));
         self.elements = self.elements.filtered(&|kind, dot, _| !deletion.removes(Some(kind), dot));
@@ -123,11 +104,8 @@ impl RedisObject {
     /// Replaces the removed members that the editing node added before the oldest live one with a single delete (C7). A sliding window then
     /// stays small while an absent member keeps its removals from being settled.
     ///
-    /// It covers only the node's own members, because it may lack some of another node's. A cache may also have lost its own.
+    /// It covers only the node's own members, because it may lack some of another node's.
     pub(super) fn condense_removals(&mut self, edit: Dot, settled: Hlc) {
-        if self.lost_through > self.base.hlc {
-            return;
-        }
         let Some(oldest) = self.oldest() else { return };
         let through = oldest.at.previous().min(Hlc(edit.at.0.saturating_sub(CONDENSED_AGE_MIN.0)));
         let deleted = self.deletion.received.iter().find(|(node, _)| *node == edit.node).map_or(Hlc::ZERO, |(_, at)| *at);

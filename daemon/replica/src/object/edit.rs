@@ -64,14 +64,10 @@ impl Record {
     }
 }
 
-/// Like [`Record::edited`], in cluster format 4. A cache may have lost the key's writes up to `lost_through`.
+/// Like [`Record::edited`], in cluster format 4.
 #[must_use]
-pub fn edit(held: Option<Record>, edit: Edit, stamp: &EditStamp, lost_through: Hlc) -> Record {
+pub fn edit(held: Option<Record>, edit: Edit, stamp: &EditStamp) -> Record {
     Record::changed(held, |object| {
-        // A counter has no elements to remove, so a settled loss does not concern it.
-        if lost_through > stamp.settled || !matches!(edit, Edit::Increment(..)) {
-            object.begin_after_loss(lost_through);
-        }
         let sets_expiry = matches!(edit, Edit::Expire(_));
         let adds_member = matches!(edit, Edit::Set(kind, ..) | Edit::IncrementElement(kind, ..) if kind != CollectionKind::Hash);
         object.apply(edit, stamp);
@@ -115,7 +111,6 @@ impl RedisObject {
     /// Discards an expired key. The new base does not depend on the time of the edit, so that the writes of two nodes that both start
     /// the key again are merged.
     fn begin_edit(&mut self, dot: Dot, stamp: &EditStamp) {
-        self.is_stub = false;
         if self.deletion.latest > self.expiry.map(|expiry| expiry.set) && !self.exists() {
             // The deadline has ended with the deleted key.
             self.created = dot.at;
@@ -135,7 +130,7 @@ impl RedisObject {
     /// Another replica may still hold an expired earlier state that this one has collected, and the new deadline must not revive that.
     /// Everything stable that is older than the oldest part here is dead, so the key's first deadline discards it.
     fn expire(&mut self, dot: Dot, deadline: Option<WallMicros>, stable: Hlc) {
-        if self.expiry.is_none() && self.string.is_none() && stable > self.base.hlc {
+        if self.expiry.is_none() && !self.has_string() && stable > self.base.hlc {
             let mut oldest = self.counter.dots().fold(dot, Dot::min);
             self.elements.for_each(&mut |item| oldest = item.element.dots().fold(oldest, Dot::min));
             self.reset_to(after(stable.min(oldest.at.previous())));

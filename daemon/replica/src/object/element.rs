@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use isochrone_ident::{Hlc, NodeId, Version};
 
-/// A node starts a new run only if its last was removed, or lost to eviction. Older runs than these are dropped.
+/// A node starts a new run only if its last was removed, or lost in a crash. Older runs than these are dropped.
 const RUNS_PER_NODE_MAX: usize = 4;
 const WRITE_BYTES: usize = 24;
 const RUN_BYTES: usize = 48;
@@ -171,6 +171,17 @@ impl Element {
         }
         for run in self.runs.iter_mut().filter(|run| run.is_live()) {
             (run.removed, run.removed_at) = (run.total, at);
+        }
+    }
+
+    /// Removes each part at its own time, so that all replicas get the same result.
+    pub(super) fn evict(&mut self) {
+        for write in self.writes.iter_mut().filter(|write| write.is_live()) {
+            *write = FieldWrite { dot: write.dot, removed_at: write.dot.at, position: Hlc::ZERO, value: Bytes::new() };
+        }
+        for run in self.runs.iter_mut().filter(|run| run.is_live()) {
+            run.removed = run.total;
+            run.removed_at = run.removed_at.max(run.total.at);
         }
     }
 

@@ -13,11 +13,12 @@
 pub(crate) mod changes;
 mod codec;
 mod collection;
+pub(crate) mod contents;
 pub(crate) mod deletion;
 pub(crate) mod edit;
 mod element;
 mod elements;
-pub(crate) mod loss;
+mod eviction;
 mod parts;
 
 use std::borrow::Cow;
@@ -86,10 +87,10 @@ pub struct RedisObject {
     /// Elements that were removed by this time have been dropped (R2).
     settled: Hlc,
     deletion: Deletion,
-    /// A cache began this state after it may have lost the key's writes up to this time (C1).
-    lost_through: Hlc,
-    /// Whether it stands for a state whose contents are unknown. See [`loss`].
-    is_stub: bool,
+    /// Whether the base is an eviction (C2).
+    is_evicted: bool,
+    /// Whether the base wrote a string whose bytes are not here (C8).
+    is_remote: bool,
 }
 
 impl RedisObject {
@@ -149,6 +150,10 @@ impl RedisObject {
         }
     }
 
+    pub(crate) const fn base(&self) -> Version {
+        self.base
+    }
+
     /// Whether it may have parts that are older than `version`.
     pub(crate) fn begins_before(&self, version: Version) -> bool {
         self.base < version
@@ -161,7 +166,8 @@ impl RedisObject {
         }
         let cut = Dot::of(base);
         self.base = base;
-        self.string = None;
+        self.is_evicted = false;
+        self.drop_string();
         self.expiry = self.expiry.filter(|expiry| expiry.set >= cut);
         self.seen_expiry = self.seen_expiry.filter(|expiry| expiry.set >= cut);
         self.deletion.reset_to(cut);
@@ -173,23 +179,15 @@ impl RedisObject {
         self.elements.prune(self.settled);
     }
 
-    /// Merges another state of the key. The merge is commutative, associative and idempotent, except that a stub can turn it into a miss.
+    /// Merges another state of the key. The merge is commutative and idempotent. It is associative, except that an eviction takes
+    /// concurrent edits only until a later plain write has [replaced it](crate::internal::evicts_edits).
     pub(crate) fn join(&mut self, other: &Self) {
-        if self.is_stub {
-            *self = other.joined_with_stub(self);
-        } else if other.is_stub {
-            *self = self.joined_with_stub(other);
-        } else {
-            self.join_parts(other);
-        }
-    }
-
-    fn join_parts(&mut self, other: &Self) {
         let mut other = Cow::Borrowed(other);
         if other.base < self.base {
-            other.to_mut().reset_to(self.base);
+            other.to_mut().adopt_base(self);
         }
-        self.reset_to(other.base);
+        self.adopt_base(&other);
+        self.is_evicted |= other.is_evicted;
         if other.deletion != self.deletion {
             other.to_mut().apply_deletion(&self.deletion);
             self.apply_deletion(&other.deletion);
@@ -197,9 +195,9 @@ impl RedisObject {
         if self.string.is_none() {
             self.string.clone_from(&other.string);
         }
+        self.is_remote = self.string.is_none() && (self.is_remote || other.is_remote);
         self.expiry = self.expiry.max(other.expiry);
         self.seen_expiry = self.seen_expiry.max(other.seen_expiry);
-        self.lost_through = self.lost_through.max(other.lost_through);
         self.created = self.created.max(other.created);
         self.counter = self.counter.join(&other.counter);
         other.writers().for_each(|(node, at)| self.note_write(node, at));
@@ -242,19 +240,22 @@ impl RedisObject {
 
     /// The first write of its oldest part that was not removed.
     fn oldest(&self) -> Option<Dot> {
-        if self.string.is_some() {
+        if self.has_string() {
             return Some(Dot::of(self.base));
         }
         self.counter.oldest().into_iter().chain(self.elements.oldest().map(|(dot, _)| dot)).min()
     }
 
     fn is_string(&self) -> bool {
-        self.string.is_some() || self.counter.is_live()
+        self.has_string() || self.counter.is_live()
     }
 
-    /// The key's value, if it is a string.
+    /// The key's value, if it is a string and its bytes are here.
     #[must_use]
     pub fn string(&self) -> Option<Bytes> {
+        if self.is_remote {
+            return None;
+        }
         self.counter.value_on(self.string.as_ref().map(|live| &live.value))
     }
 

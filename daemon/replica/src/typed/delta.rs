@@ -101,15 +101,6 @@ impl Delta {
             DeltaBody::Object(_) => None,
         }
     }
-
-    /// Whether it is a write to a set or a map that neither adds nor removes anything.
-    pub(crate) fn is_empty(&self) -> bool {
-        match &self.0 {
-            DeltaBody::Set(write) => write.added.is_empty() && write.removed.is_empty(),
-            DeltaBody::Map(write, counters) => write.added.is_empty() && write.removed.is_empty() && counters.is_empty(),
-            DeltaBody::Counter(_) | DeltaBody::Register(_) | DeltaBody::Object(_) => false,
-        }
-    }
 }
 
 /// One actor's part of a counter, in one life of the key.

@@ -1,4 +1,4 @@
-//! A counter, set, map or register expires as a whole (C1), and gives up its space while a member is away (C7).
+//! A counter, set, map or register expires as a whole (C2), and gives up its space while a member is away (C7).
 
 use isochrone_ident::Hlc;
 

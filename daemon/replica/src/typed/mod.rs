@@ -43,6 +43,7 @@ mod change;
 mod counter;
 mod delta;
 mod dots;
+mod eviction;
 pub(crate) mod expiry;
 mod lives;
 mod map;
@@ -73,6 +74,8 @@ pub struct Typed {
     kind: Kind,
     /// No write goes into a life that started at or before this time. It never decreases.
     floor: Hlc,
+    /// The lives that started up to this time were evicted (C2). The floor is at least as late.
+    evicted: Hlc,
     lives: BTreeMap<Version, KeyLife>,
     /// The whole state if the kind is [`Kind::Value`], which has no lives.
     object: Option<Box<RedisObject>>,
@@ -80,7 +83,7 @@ pub struct Typed {
 
 impl Typed {
     const fn empty(kind: Kind) -> Self {
-        Self { kind, floor: Hlc::ZERO, lives: BTreeMap::new(), object: None }
+        Self { kind, floor: Hlc::ZERO, evicted: Hlc::ZERO, lives: BTreeMap::new(), object: None }
     }
 
     pub(crate) fn of_object(object: RedisObject) -> Self {
@@ -130,14 +133,15 @@ impl Typed {
             };
             joined.push((*id, life));
         }
-        let marks = |typed: &Self| (typed.floor, typed.lives.len());
+        let marks = |typed: &Self| ((typed.floor, typed.evicted), typed.lives.len());
         let before = marks(self);
         let grown = joined.iter().any(|(id, _)| self.lives.contains_key(id));
         let begun: Vec<Version> = joined.iter().map(|(id, _)| *id).filter(|id| !self.lives.contains_key(id)).collect();
         self.lives.extend(joined);
         self.floor = self.floor.max(other.floor);
+        self.evicted = self.evicted.max(other.evicted);
         self.drop_dead_lives();
-        Ok(grown || self.floor != before.0 || begun.iter().any(|id| self.lives.contains_key(id)) || self.lives.len() != before.1)
+        Ok(grown || marks(self) != before || begun.iter().any(|id| self.lives.contains_key(id)))
     }
 
     /// Whether merging `other` would change this state. `false` if they cannot be merged.
@@ -194,16 +198,6 @@ impl Typed {
         self.lives.keys().next().map(|life| life.hlc)
     }
 
-    /// The state without the lives that began up to `time`. `None` unless they are followed by a life that began after all their writes.
-    pub(crate) fn without_lives_through(&self, time: Hlc) -> Option<Self> {
-        let next = *self.lives.keys().find(|id| id.hlc > time)?;
-        let mut remainder = self.clone();
-        let later = remainder.lives.split_off(&next);
-        let dropped = std::mem::replace(&mut remainder.lives, later);
-        let last_write = dropped.values().flat_map(KeyLife::latest).map(|(_, at)| at).max()?;
-        (last_write < next.hlc).then_some(remainder)
-    }
-
     fn apply_parts(&self, parts: &[LifePart]) -> Result<Applied, Conflict> {
         let mut next = self.clone();
         let mut changed = false;
@@ -222,6 +216,9 @@ impl Typed {
         counters: &[FieldPart],
         dots_of: fn(&mut LifeContent) -> Option<&mut DottedSet<M>>,
     ) -> Result<Applied, Conflict> {
+        if write.life.hlc <= self.evicted {
+            return Ok(Applied::Covered);
+        }
         let conflict = || Conflict(write.life);
         let mut next = self.clone();
         let life = next.life(write.life, write.expires_at).ok_or_else(conflict)?;
@@ -281,6 +278,9 @@ impl Typed {
     }
 
     fn drop_dead_lives(&mut self) {
+        if self.was_evicted() {
+            self.lives.retain(|id, _| id.hlc > self.evicted);
+        }
         if let Some(ninth) = self.lives.keys().rev().nth(LIVES_KEPT) {
             self.floor = self.floor.max(ninth.hlc);
         }
@@ -314,7 +314,7 @@ impl Typed {
             return object.expires_at();
         }
         if self.lives.is_empty() {
-            return Some(self.floor.wall());
+            return Some(if self.was_evicted() { WallMicros(0) } else { self.floor.wall() });
         }
         self.lives.values().try_fold(WallMicros(0), |latest, life| life.expires_at.map(|at| at.max(latest)))
     }

@@ -8,6 +8,7 @@
 //!       map       as a set, of elements; then per counter: name, parts, bases
 //!       register  as a set, of values
 //!       object    the bytes of `RedisObject::encode`. It is the only life of the kind `Value`, and the other fields are zero
+//!       evicted   nothing. It is no life, and only its time counts
 //! ```
 //!
 //! Everything is in ascending order. A node's id is written once, however many dots it issued. Within a life, times are encoded as offsets
@@ -57,6 +58,8 @@ enum WireContent {
     Register(WireDots<RegisterSibling>),
     /// Since cluster format 3.
     Object(Bytes),
+    /// Since cluster format 8.
+    Evicted,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -182,6 +185,9 @@ fn flatten(typed: &Typed) -> WireState {
     }
     let mut table = ActorTable::of(typed);
     let mut lives = Vec::with_capacity(typed.lives.len());
+    if typed.was_evicted() {
+        lives.push(WireLife { hlc: typed.evicted.0, node: 0, incarnation: 0, expires_at: None, content: WireContent::Evicted });
+    }
     for (id, life) in &typed.lives {
         table.origin = id.hlc;
         let content = flat_content(&life.content, &table);
@@ -239,7 +245,12 @@ fn build(whole: WireState) -> Result<Typed, StateConflict> {
         table.actors.push(Actor { node, life });
     }
     let mut lives = BTreeMap::new();
+    let mut evicted = Hlc::ZERO;
     for life in whole.lives {
+        if matches!(life.content, WireContent::Evicted) {
+            evicted = Hlc(life.hlc.min(whole.floor));
+            continue;
+        }
         table.origin = Hlc(life.hlc);
         let id = Version { hlc: table.origin, node: table.node_at(life.node)?, incarnation: Incarnation(life.incarnation) };
         let content = build_content(life.content, &table)?;
@@ -250,7 +261,7 @@ fn build(whole: WireState) -> Result<Typed, StateConflict> {
     if whole.kind == Kind::Value {
         Err(StateConflict)
     } else {
-        Ok(Typed { kind: whole.kind, floor: Hlc(whole.floor), lives, object: None })
+        Ok(Typed { kind: whole.kind, floor: Hlc(whole.floor), evicted, lives, object: None })
     }
 }
 
@@ -267,7 +278,7 @@ fn build_content(plain: WireContent, table: &ActorTable) -> Result<LifeContent, 
             LifeContent::Map(MapFields { elements: build_dots(elements, table)?, counters })
         }
         WireContent::Register(values) => LifeContent::Register(build_dots(values, table)?),
-        WireContent::Object(_) => return Err(StateConflict),
+        WireContent::Object(_) | WireContent::Evicted => return Err(StateConflict),
     })
 }
 

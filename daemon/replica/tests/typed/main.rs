@@ -3,12 +3,13 @@
 mod bounds;
 mod claims;
 mod costs;
+mod eviction_model;
+mod evictions;
 mod fixtures;
 mod hazards;
 mod histories;
 mod hostile;
 mod lives;
-mod losses;
 mod model;
 mod objects;
 mod world;

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use bytes::Bytes;
 use isochrone_ident::{Hlc, NodeId, Version, WallMicros};
 use isochrone_replica::CollectionKind::{self, Hash, Set, SortedSet};
-use isochrone_replica::internal::{self, Received};
+use isochrone_replica::internal::{self};
 use isochrone_replica::{Addend, Edit, EditStamp, Live, Record, RedisObject, SettledTime};
 use proptest::prelude::*;
 
@@ -77,7 +77,7 @@ impl Replicas {
     fn delete(&mut self, node: usize) {
         let stamp = self.stamp(node);
         let held = self.records[node].clone();
-        let delete = |held| internal::delete(Some(held), &stamp, Hlc::ZERO, Received::default);
+        let delete = |held| internal::delete(Some(held), &stamp);
         if self.is_format_4 && self.collection(node).is_some_and(|(kind, _)| kind != CollectionKind::Hash) {
             assert_eq!(delete(internal::reduced_for_delete(held.clone())), delete(held.clone()));
         }
@@ -91,8 +91,7 @@ impl Replicas {
     fn edit(&mut self, node: usize, edit: Edit) {
         let stamp = self.stamp(node);
         let held = Some(self.records[node].clone());
-        self.records[node] =
-            if self.is_format_4 { internal::edit(held, edit, &stamp, Hlc::ZERO) } else { Record::edited(held, edit, &stamp) };
+        self.records[node] = if self.is_format_4 { internal::edit(held, edit, &stamp) } else { Record::edited(held, edit, &stamp) };
     }
 
     fn expire(&mut self, node: usize, in_ms: Option<u64>) {
@@ -491,7 +490,7 @@ fn m3_an_object_keeps_its_bytes_in_cluster_format_3() {
 #[test]
 fn a_plain_collection_is_deleted_alike_when_it_is_reduced() {
     let stamp = EditStamp { version: version(9, 2), now: WallMicros(0), stable: Hlc::ZERO, settled: Hlc::ZERO };
-    let delete = |held| internal::delete(Some(held), &stamp, Hlc::ZERO, Received::default);
+    let delete = |held| internal::delete(Some(held), &stamp);
     for kind in [Set, SortedSet] {
         let whole = Record::live(version(5, 1), kind.encode((0..100).map(|number| (text(number), text(number))), None));
         let reduced = internal::reduced_for_delete(whole.clone());

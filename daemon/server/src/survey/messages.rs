@@ -55,6 +55,8 @@ pub struct DaemonReport {
     pub keys: u64,
     pub disk_bytes: u64,
     pub disk_bytes_max: u64,
+    /// The cache's budget, divided by the daemon's share of its region's keys.
+    pub region_cache_bytes: Option<u64>,
     /// Writes that some replica has not acknowledged.
     pub backlog: u64,
     pub view: ReportedView,

@@ -46,8 +46,13 @@ impl DaemonSurvey {
             HealthLevel::Bad => "bad",
         };
         let (acme_names, certificate_problems) = self.certificate_problems();
+        let region_cache_bytes = status.members.iter().find(|member| member.me).and_then(|me| {
+            let region = status.members.iter().filter(|member| member.region == me.region).map(|member| u64::from(member.capacity));
+            self.sources.settings.store.evictable_bytes.as_u64().saturating_mul(region.sum()).checked_div(me.capacity.into())
+        });
         Some(DaemonReport {
             acme_names,
+            region_cache_bytes,
             certificate_problems,
             refused_commands: isochrone_command::RedisBackend::refused_commands(node).list(),
             brief: self.summary(),

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Namespace, Slot, WallMicros};
 use isochrone_replica::{BUCKETS, DigestKey, Item, SlotDigest, bucket_of};
 
-use super::layers::RowView;
+use super::layers::{RowLayers, RowView};
 use super::parts;
 use super::tables::RowTable;
 use crate::codec::{name_row, namespace_of_row, parse_name_row, parse_record_row, slot_range};
@@ -19,6 +19,23 @@ pub struct BucketPage {
     pub items: Vec<Item>,
     /// The `after` argument for the next page, or `None` on the last page.
     pub next: Option<Bytes>,
+}
+
+impl BucketPage {
+    /// Adds the items that belong on the page after `after`, and ends it earlier if they make it too long.
+    pub(crate) fn add(&mut self, mut items: Vec<Item>, after: Option<&[u8]>, limit: usize) {
+        items.retain(|item| Some(&*item.name) > after && self.next.as_ref().is_none_or(|last| item.name <= last));
+        self.items.append(&mut items);
+        self.items.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        let mut key_bytes = 0;
+        for (count, item) in (1..self.items.len()).zip(&self.items) {
+            key_bytes += item.name.len();
+            if count >= limit || key_bytes > crate::internal::PAGE_KEY_BYTES_MAX {
+                self.next = Some(item.name.clone());
+                return self.items.truncate(count);
+            }
+        }
+    }
 }
 
 /// The bytes are not a valid [`Item`] name.
@@ -104,6 +121,14 @@ impl Store {
             }
             Ok(page)
         })
+    }
+
+    /// Runs `read` with the layers if the cache has spilled records. Otherwise it does not hold up the committer.
+    pub(crate) fn with_spilled<T>(&self, read: impl Fn(Option<&RowLayers>) -> Result<T, redb::Error>) -> Result<T, ReadError> {
+        if self.shared.cache.spill.spilled_through().is_none() {
+            return read(None).map_err(|error| self.disk_error(&error));
+        }
+        self.shared.read(|layers| read(Some(layers)).map_err(|error| self.disk_error(&error)))
     }
 
     fn item(&self, view: RowView<'_>, key: DigestKey, row: &[u8], sealed: &[u8]) -> Result<Option<Item>, ReadError> {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version};
 use isochrone_replica::{Record, Sequence};
 
-use super::cache::{NamespaceState, PendingWrite, is_cacheable};
+use super::cache::{DirectWrite, NamespaceState, PendingWrite, is_cacheable};
 use super::job::CommitListener;
 use super::memory::BorrowedName;
 use super::tables::RowTable;
@@ -52,8 +52,7 @@ impl Store {
     /// Puts a set of values in the cache and returns at once. They are readable immediately.
     ///
     /// This is for data that may be lost (E11): [`crate::Durability::Relaxed`] sets of whole values in evictable namespaces, without
-    /// responses to store. The values are flushed to disk some seconds later, or when memory is low. A crash before that loses them as if
-    /// they were evicted.
+    /// responses to store. The values are flushed to disk some seconds later, or when memory is low. A crash before that loses them.
     ///
     /// Some milliseconds later, a commit appends them to the operation log if the set asks for that, notifies the observer, and calls the
     /// callback from `ended`, as in [`Store::commit_then`].
@@ -72,7 +71,8 @@ impl Store {
         let put_all = || {
             for Placed { slot, ns, kind, key, write, .. } in &set.entries {
                 if let Write::Merge(record) = write {
-                    cache.put(*slot, BorrowedName::new(ns, *kind, key.as_bytes()), record, None, set.log);
+                    let name = BorrowedName::new(ns, *kind, key.as_bytes());
+                    self.put_directly(DirectWrite { slot: *slot, name, record, includes: None, is_unlogged: set.log });
                 }
             }
         };
@@ -80,8 +80,8 @@ impl Store {
             return Err(set);
         }
         let mut pending = Vec::with_capacity(set.entries.len());
-        for Placed { slot, ns, key, .. } in set.entries {
-            pending.push(PendingWrite { slot, ns, key, ended: CommitListener::none(), issued: None });
+        for Placed { slot, ns, kind, key, .. } in set.entries {
+            pending.push(PendingWrite { slot, ns, kind, key, ended: CommitListener::none(), issued: None });
         }
         if let Some(last) = pending.last_mut() {
             last.ended = CommitListener::of(ended());
@@ -97,13 +97,21 @@ impl Store {
         if !is_cacheable(record) || !cache.has_capacity_for((key.as_bytes().len() + record.bytes()) as u64) {
             return false;
         }
-        let put = || cache.put(slot, BorrowedName::new(ns, Kind::Value, key.as_bytes()), record, includes, true);
+        let name = BorrowedName::new(ns, Kind::Value, key.as_bytes());
+        let put = || self.put_directly(DirectWrite { slot, name, record, includes, is_unlogged: true });
         if !self.write_directly(|| [(slot, ns, key)], put) {
             return false;
         }
-        let pending = PendingWrite { slot, ns: ns.clone(), key: key.clone(), ended: CommitListener::none(), issued: Some(issued) };
+        let pending =
+            PendingWrite { slot, ns: ns.clone(), kind: Kind::Value, key: key.clone(), ended: CommitListener::none(), issued: Some(issued) };
         cache.pending.push([pending], Vec::new());
         true
+    }
+
+    fn put_directly(&self, write: DirectWrite<'_>) {
+        if !self.shared.cache.put(write, None) {
+            self.shared.cache.put(write, Some(&self.shared.layers()));
+        }
     }
 
     /// Calls `write` if none of the keys is in the tables or can get there meanwhile, and the committer need not check for space.

@@ -1,7 +1,7 @@
 //! Slot digests for anti-entropy (E6): sums of row fingerprints, updated by every commit.
 //!
-//! A row's [`Fingerprint`] covers its stored namespace, kind, key, version and state. Evictable records are excluded, because replicas need
-//! not hold the same ones. Each namespace has its own sums in each slot, because placement decides which namespaces two daemons share.
+//! A row's [`Fingerprint`] covers its stored namespace, kind, key, version and state. The cache sums its own entries.
+//! Each namespace has its own sums in each slot, because placement decides which namespaces two daemons share.
 //!
 //! The size of each namespace is summed in the same way.
 //!

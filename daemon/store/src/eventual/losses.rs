@@ -1,62 +1,31 @@
-//! The time of the latest evictable write that each slot has lost (C1).
+//! Whether the cache has lost entries that it has not evicted, as in a crash or with a damaged file (C10).
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-
-use bytes::Bytes;
-use isochrone_ident::{Hlc, SLOTS, Slot};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::FactKey;
 
-/// Present only between a clean shutdown and the next start.
-pub(crate) const LOSSES: FactKey = FactKey::fixed("losses");
+/// Present only between a shutdown that has lost nothing and the next start. Release 0.5.0 reads its value as a list of times.
+pub(crate) const CLEAN_SHUTDOWN: FactKey = FactKey::fixed("losses");
+pub(crate) const CLEAN_SHUTDOWN_VALUE: &[u8] = &[1, 0];
 
-pub(crate) struct SlotLosses {
-    through: Box<[AtomicU64]>,
-    /// Whether they include those of earlier runs.
-    is_restored: AtomicBool,
-    /// Whether writes were lost whose slots and times are unknown.
-    has_unknown: AtomicBool,
+/// The losses are numbered from 1.
+#[derive(Default)]
+pub(crate) struct CacheLosses {
+    latest: AtomicU64,
+    recovered: AtomicU64,
 }
 
-impl SlotLosses {
-    pub(crate) fn new() -> Self {
-        Self {
-            through: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),
-            is_restored: AtomicBool::new(false),
-            has_unknown: AtomicBool::new(false),
-        }
-    }
-
-    pub(crate) fn of(&self, slot: Slot) -> Hlc {
-        Hlc(self.through[slot.index()].load(Ordering::Acquire))
-    }
-
+impl CacheLosses {
     /// Call this before the loss is visible.
-    pub(crate) fn record(&self, slot: Slot, at: Hlc) {
-        self.through[slot.index()].fetch_max(at.0, Ordering::AcqRel);
+    pub(crate) fn record(&self) {
+        self.latest.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Makes the next [`Self::restore`] assume a crash, whether it is in this run or in the next.
-    pub(crate) fn record_unknown(&self) {
-        self.has_unknown.store(true, Ordering::Release);
+    pub(crate) fn unrecovered(&self) -> Option<u64> {
+        Some(self.latest.load(Ordering::Acquire)).filter(|latest| *latest > self.recovered.load(Ordering::Acquire))
     }
 
-    /// Loads what [`Self::saved`] returned, or else assumes losses up to `fallback`. Returns whether it was valid.
-    pub(crate) fn restore(&self, saved: Option<&[u8]>, fallback: Hlc) -> bool {
-        let had_unknown = self.has_unknown.swap(false, Ordering::AcqRel);
-        let saved = if had_unknown { None } else { saved };
-        let times: Vec<Hlc> = saved.and_then(|bytes| postcard::from_bytes(bytes).ok()).unwrap_or_default();
-        for slot in Slot::all() {
-            self.record(slot, times.get(slot.index()).copied().unwrap_or(fallback));
-        }
-        self.is_restored.store(true, Ordering::Release);
-        !times.is_empty()
-    }
-
-    /// The value of [`LOSSES`].
-    pub(crate) fn saved(&self) -> Option<Bytes> {
-        let times: Vec<Hlc> = Slot::all().map(|slot| self.of(slot)).collect();
-        let is_complete = self.is_restored.load(Ordering::Acquire) && !self.has_unknown.load(Ordering::Acquire);
-        is_complete.then(|| crate::codec::encode(&times).into())
+    pub(crate) fn mark_recovered(&self, loss: u64) {
+        self.recovered.fetch_max(loss, Ordering::AcqRel);
     }
 }

@@ -18,6 +18,11 @@ pub fn describe() {
     describe_gauge!("isochrone_store_unwritten_bytes", Unit::Bytes, "Size of evictable values not yet on disk, which a crash loses");
     describe_counter!("isochrone_store_written_back_total", "Evictable values flushed from memory to disk");
     describe_gauge!("isochrone_store_cache_file_bytes", Unit::Bytes, "Size of the files that hold evictable values, including dead ones");
+    describe_gauge!(
+        "isochrone_store_cache_spilled_bytes",
+        Unit::Bytes,
+        "Tombstones of the cache that are kept on disk for an absent member"
+    );
     describe_gauge!("isochrone_store_cache_index_bytes", Unit::Bytes, "Memory used by the keys of the evictable values that are on disk");
     describe_gauge!(
         "isochrone_store_cache_pinned_ratio",
@@ -79,6 +84,7 @@ pub(crate) struct EventualMeters {
     pub(crate) written_back: Counter,
     pub(crate) cache_file_bytes: Gauge,
     pub(crate) cache_index_bytes: Gauge,
+    pub(crate) cache_spilled_bytes: Gauge,
     pub(crate) cache_pinned_ratio: Gauge,
     pub(crate) cache_compacted_bytes: Counter,
     pub(crate) cache_damaged: Counter,
@@ -113,6 +119,7 @@ impl EventualMeters {
             written_back: counter!("isochrone_store_written_back_total"),
             cache_file_bytes: gauge!("isochrone_store_cache_file_bytes"),
             cache_index_bytes: gauge!("isochrone_store_cache_index_bytes"),
+            cache_spilled_bytes: gauge!("isochrone_store_cache_spilled_bytes"),
             cache_pinned_ratio: gauge!("isochrone_store_cache_pinned_ratio"),
             cache_compacted_bytes: counter!("isochrone_store_cache_compacted_bytes_total"),
             cache_damaged: counter!("isochrone_store_cache_damaged_total"),

@@ -1,15 +1,13 @@
 //! The state shared by readers and the committer.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use isochrone_ident::{Namespace, SLOTS, Slot, lock};
+use isochrone_ident::{SLOTS, Slot, lock};
 
 use super::cache::Cache;
 use super::digests::StoreDigests;
 use super::layers::RowLayers;
-use super::losses::SlotLosses;
 use super::memory::MemoryTier;
 use super::meters::EventualMeters;
 use super::stats::{SlotTotals, Stats};
@@ -24,7 +22,6 @@ pub(crate) struct EventualShared {
     checkpoint_lock: Mutex<()>,
     pub(crate) memory: Arc<MemoryTier>,
     pub(crate) cache: Arc<Cache>,
-    pub(crate) losses: Arc<SlotLosses>,
     pub(crate) digests: StoreDigests,
     /// Called with every change, once it is set.
     pub(crate) observer: OnceLock<Observer>,
@@ -47,8 +44,6 @@ pub(crate) struct EventualShared {
     /// The sequence number up to which the operation log may be trimmed.
     pub(crate) trim_through: AtomicU64,
     pub(crate) queue_bytes: AtomicU64,
-    /// The cache entries that were evicted before their deadline.
-    pub(crate) evictions: Mutex<BTreeMap<Namespace, u64>>,
     /// A lock-free copy of the value in `stats`, because every write reads it.
     pub(crate) log_bytes: AtomicU64,
     stats: Mutex<Stats>,
@@ -58,14 +53,12 @@ pub(crate) struct EventualShared {
 impl EventualShared {
     pub(crate) fn new(medium: Medium, layers: RowLayers, options: &StoreOptions) -> Self {
         let memory = Arc::new(MemoryTier::new(options.tier_bytes_max(), options.seed));
-        let losses = Arc::new(SlotLosses::new());
         let meters = Arc::new(EventualMeters::new());
         Self {
             layers: RwLock::new(layers),
             checkpoint_lock: Mutex::new(()),
-            cache: Arc::new(Cache::new(options, Arc::clone(&memory), Arc::clone(&losses), Arc::clone(&meters))),
+            cache: Arc::new(Cache::new(options, Arc::clone(&memory), Arc::clone(&meters))),
             memory,
-            losses,
             digests: StoreDigests::new(),
             observer: OnceLock::new(),
             expiry_observer: OnceLock::new(),
@@ -80,7 +73,6 @@ impl EventualShared {
             wants_disk_space: AtomicBool::new(false),
             trim_through: AtomicU64::new(0),
             queue_bytes: AtomicU64::new(0),
-            evictions: Mutex::default(),
             log_bytes: AtomicU64::new(0),
             stats: Mutex::default(),
             slots: (0..SLOTS).map(|_| (AtomicU64::new(0), AtomicU64::new(0))).collect(),

@@ -180,8 +180,21 @@ impl Store {
                 self.find_in_tables(slot, (ns, kind, key), parts::load)?.or_else(in_cache)
             }
         };
+        if record.is_none()
+            && let Some(spilled) = self.spilled(slot, name)?
+        {
+            return Ok(Some(spilled));
+        }
         memory.fill(ticket, name, record.as_ref());
         Ok(record)
+    }
+
+    /// Call this after missing the key in the cache. A record is spilled before its entry is removed.
+    pub(crate) fn spilled(&self, slot: Slot, name: BorrowedName<'_>) -> Result<Option<Record>, ReadError> {
+        if self.shared.cache.spill.spilled_through().is_none() {
+            return Ok(None);
+        }
+        self.shared.read(|layers| super::cache::spill::find(layers.view(None), slot, name).map_err(|error| self.disk_error(&error)))
     }
 
     /// Returns the causal dependencies of a key's record (E9) without decoding its state, which takes milliseconds for a large set.

@@ -177,7 +177,7 @@ impl Write {
     /// Whether the write deletes the key or removes from it.
     pub(crate) fn frees(&self) -> bool {
         match self {
-            Self::Merge(record) => is_removal(record),
+            Self::Merge(record) => is_removal(record) || isochrone_replica::internal::evicted_through(record).is_some(),
             Self::Prune(_) => true,
             Self::Apply { delta, .. } => ObjectChanges::of(delta).is_some_and(|changes| is_removal(&changes.to_record())),
             Self::Change { change: Change::UpdateSet { add, .. }, .. } => add.is_empty(),

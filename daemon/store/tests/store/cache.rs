@@ -94,19 +94,6 @@ fn e11_expired_entries_are_evicted_first_and_reported_once_the_skew_has_passed()
 }
 
 #[test]
-fn c1_an_eviction_is_recorded_as_a_loss_of_its_slot() {
-    run_paused(async {
-        let store = open(&World::default(), 16 << 20);
-        for hlc in 1..400 {
-            cache(&store, &format!("k{hlc}"), value(hlc)).await;
-        }
-        let evicted: Vec<u64> = (1..400).filter(|hlc| !has(&store, &format!("k{hlc}"))).collect();
-        assert!(evicted.len() > 100);
-        assert!(evicted.iter().all(|hlc| store.lost_through(slot_of(format!("k{hlc}").as_bytes())) >= Hlc(*hlc)));
-    });
-}
-
-#[test]
 fn h5_keys_are_evicted_when_they_no_longer_fit_in_memory() {
     run_paused(async {
         let world = World::default();
@@ -129,8 +116,10 @@ fn a_lowered_budget_applies_at_the_start() {
         }
         store.close().await;
         let store = open(&world, 16 << 20);
-        assert!((200 << 10..=256 << 10).contains(&store.stats().evictable_bytes) && has(&store, "k999"), "{:?}", store.stats());
+        // The last eighth waits for the first commit, which can log evictions.
+        assert!(store.stats().evictable_bytes <= 288 << 10, "{:?}", store.stats());
         store.sync().await.expect("syncs");
+        assert!((200 << 10..=256 << 10).contains(&store.stats().evictable_bytes) && has(&store, "k999"), "{:?}", store.stats());
         sleep(Duration::from_secs(1)).await;
         assert!(world.disk.cache_file_bytes() < 512 << 10);
     });
@@ -159,9 +148,10 @@ fn e7_a_sweep_sees_only_the_entries_that_it_may_drop() {
                 }
             }
         };
-        assert_eq!(swept(0), ["deleted", "expired"]);
-        assert_eq!(swept(3), ["deleted", "early", "expired"]);
-        assert_eq!(swept(u64::MAX), ["deleted", "early", "expired", "fine"]);
+        // The cache collects its tombstones itself.
+        assert_eq!(swept(0), ["expired"]);
+        assert_eq!(swept(3), ["early", "expired"]);
+        assert_eq!(swept(u64::MAX), ["early", "expired", "fine"]);
     });
 }
 

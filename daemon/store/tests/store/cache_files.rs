@@ -4,14 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isochrone_ident::{Hlc, Kind, WallMicros};
+use isochrone_ident::{Kind, WallMicros};
 use isochrone_replica::Record;
+use isochrone_store::internal::ReplicatedCache;
 use isochrone_store::internal::{ReplicaStore, cache_directory};
 use isochrone_store::{Driver, Medium, Store, StoreOptions, WriteSet};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
+use crate::cache_replica::recover;
 use crate::support::{World, cache, key, live, ns, placed, put, put_in_memory, read, relaxed, run, run_paused, slot_of, version};
 
 const BUDGET_BYTES: u64 = 256 << 10;
@@ -59,7 +61,7 @@ async fn churn(world: &World, store: &Store, random: &mut StdRng, hlc: &mut u64,
 }
 
 #[test]
-fn c1_after_a_power_loss_a_key_has_its_synced_value_or_a_later_one_or_none() {
+fn c10_after_a_power_loss_a_key_has_its_synced_value_or_a_later_one_or_none() {
     let seeds = isochrone_pins::seeds(8, 40);
     let mut survivors = 0;
     for seed in seeds.clone() {
@@ -118,7 +120,7 @@ fn e11_compaction_bounds_the_files_and_loses_nothing_in_a_power_loss() {
 }
 
 #[test]
-fn c1_a_damaged_value_is_a_miss_and_a_loss_and_can_be_written_again() {
+fn c10_a_damaged_value_is_a_miss_and_a_loss_and_can_be_written_again() {
     run_paused(async {
         let world = World::default();
         let store = world.open();
@@ -126,7 +128,7 @@ fn c1_a_damaged_value_is_a_miss_and_a_loss_and_can_be_written_again() {
         store.commit(durably("bad", live(7, "a value to be damaged"))).await.expect("commits");
         assert_eq!(world.disk.corrupt(b"a value to be damaged"), 1, "it is in a cache file, and not in the log or the tables");
         assert_eq!(read(&store, "cache", "bad"), None);
-        assert_eq!(store.lost_through(slot_of(b"bad")), Hlc(7));
+        assert!(store.unrecovered_loss().is_some());
         assert_eq!(store.list(&ns("cache"), Kind::Value, b"", None, 10, &|_| true).expect("lists").items.len(), 1);
         cache(&store, "bad", live(7, "sent by a peer")).await;
         assert_eq!(read(&store, "cache", "bad"), Some(live(7, "sent by a peer")));
@@ -136,7 +138,7 @@ fn c1_a_damaged_value_is_a_miss_and_a_loss_and_can_be_written_again() {
 
 /// An invalidation that arrives meanwhile finds nothing to drop.
 #[test]
-fn c2_a_value_that_could_not_be_read_does_not_return_when_the_disk_recovers() {
+fn c10_a_value_that_could_not_be_read_does_not_return_when_the_disk_recovers() {
     run_paused(async {
         let world = World::default();
         let store = world.open();
@@ -163,18 +165,18 @@ fn a_committed_write_that_is_dropped_before_its_sync_leaves_the_store_idle() {
 }
 
 #[test]
-fn c1_a_damaged_head_makes_a_clean_shutdown_count_as_a_crash() {
+fn c10_a_damaged_head_makes_a_clean_shutdown_count_as_a_crash() {
     for is_damaged in [false, true] {
         run_paused(async {
             let world = World::default();
             let store = world.open();
-            store.restore_losses(Hlc::ZERO).await.expect("commits");
+            recover(&store).await;
             store.commit(durably("first", live(1, "v"))).await.expect("commits");
             store.commit(durably("a key to be damaged", live(2, "v"))).await.expect("commits");
             store.close().await;
             assert!(!is_damaged || world.disk.corrupt(b"a key to be damaged") == 1);
             let store = world.open();
-            assert_eq!(store.restore_losses(Hlc(9)).await, Ok(!is_damaged));
+            assert_eq!(recover(&store).await, is_damaged);
             assert_eq!(read(&store, "cache", "a key to be damaged").is_none(), is_damaged);
             assert!(read(&store, "cache", "first").is_some());
         });
@@ -182,7 +184,7 @@ fn c1_a_damaged_head_makes_a_clean_shutdown_count_as_a_crash() {
 }
 
 #[test]
-fn c1_a_shutdown_is_clean_again_after_a_crash_that_damaged_a_file() {
+fn c10_a_shutdown_is_clean_again_after_a_crash_that_damaged_a_file() {
     run_paused(async {
         let world = World::default();
         let store = world.open();
@@ -190,9 +192,9 @@ fn c1_a_shutdown_is_clean_again_after_a_crash_that_damaged_a_file() {
         world.disk.crash(1);
         assert_eq!(world.disk.corrupt(b"a key to be damaged"), 1);
         let store = world.open();
-        assert_eq!(store.restore_losses(Hlc(9)).await, Ok(false));
+        assert!(recover(&store).await);
         store.close().await;
-        assert_eq!(world.open().restore_losses(Hlc(10)).await, Ok(true));
+        assert!(!recover(&world.open()).await);
     });
 }
 

@@ -2,6 +2,7 @@
 
 mod cache;
 mod cache_files;
+mod cache_replica;
 mod digests;
 mod direct_writes;
 mod migration;

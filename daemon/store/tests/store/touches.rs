@@ -43,7 +43,7 @@ fn a_new_deadline_leaves_the_value_in_its_file_once_the_cluster_format_allows_th
 }
 
 #[test]
-fn c1_a_value_whose_touch_is_damaged_is_a_miss_and_does_not_get_its_old_deadline_back() {
+fn c10_a_value_whose_touch_is_damaged_is_a_miss_and_does_not_get_its_old_deadline_back() {
     run_paused(async {
         let world = World::default();
         let store = world.open();

@@ -13,7 +13,7 @@ use isochrone_simulator::seeds::{on_new_thread, one_seed, runs_twice, seed_range
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const HELP: &str = "\
-Runs applications on six daemons with full caches, in virtual time, through restarts, crashes and partitions.
+Runs applications on six or eight daemons with full caches, in virtual time, through restarts, crashes and partitions.
 
 Usage: cargo sim-cache [OPTIONS]
 

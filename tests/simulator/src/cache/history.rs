@@ -1,12 +1,12 @@
 //! The writes of cached values, and a model of what a cache of the same size would hold.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 /// Writes that are closer than this may be ordered either way by the daemons' clocks.
 const SKEW: Duration = Duration::from_millis(100);
 /// What the store counts for a key beyond its value.
-const KEY_BYTES: u64 = 100;
+pub(super) const KEY_BYTES: u64 = 100;
 
 /// A write of a page, or of a hash's optional field. Times count from the start of the run.
 #[derive(Debug, Clone)]
@@ -24,16 +24,26 @@ impl Write {
     }
 }
 
-#[derive(Default)]
 pub(super) struct History {
     writes: BTreeMap<String, Vec<Write>>,
-    /// When each key was last written, and its size.
-    sizes: BTreeMap<String, (Duration, u64)>,
+    /// The keys of a cache that evicts the least recently written, in that order, with their sizes.
+    model: VecDeque<(String, u64)>,
+    model_bytes_max: u64,
 }
 
 impl History {
+    pub(super) const fn new(model_bytes_max: u64) -> Self {
+        Self { writes: BTreeMap::new(), model: VecDeque::new(), model_bytes_max }
+    }
+
     pub(super) fn record(&mut self, key: &str, write: Write, bytes: usize) {
-        self.sizes.insert(key.to_owned(), (write.ended, KEY_BYTES + bytes as u64));
+        self.model.retain(|(held, _)| held != key);
+        if write.serial.is_some() || !key.starts_with("page") {
+            self.model.push_back((key.to_owned(), KEY_BYTES + bytes as u64));
+        }
+        while self.model.iter().map(|(_, bytes)| bytes).sum::<u64>() > self.model_bytes_max {
+            self.model.pop_front();
+        }
         self.writes.entry(key.to_owned()).or_default().push(write);
     }
 
@@ -61,14 +71,8 @@ impl History {
         &self.writes[key]
     }
 
-    /// The keys in a cache of this size that evicts the least recently written.
-    pub(super) fn model(&self, mut budget: u64) -> Vec<&str> {
-        let mut keys = Vec::from_iter(&self.sizes);
-        keys.sort_by_key(|(_, (written, _))| std::cmp::Reverse(*written));
-        let fitting = keys.into_iter().map_while(|(key, (_, bytes))| {
-            budget = budget.checked_sub(*bytes)?;
-            Some(key.as_str())
-        });
-        fitting.collect()
+    /// The keys in the model cache.
+    pub(super) fn model(&self) -> impl Iterator<Item = &str> {
+        self.model.iter().map(|(key, _)| key.as_str())
     }
 }

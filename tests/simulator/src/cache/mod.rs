@@ -1,16 +1,19 @@
-//! Applications on a cluster in its production state: three regions of two daemons, full caches of different sizes, and one fault after
+//! Applications on a cluster in its production state: regions of two daemons, full caches of different sizes, and one fault after
 //! another (the C rules). The same workload runs in the simulator and on real processes.
 //!
 //! ```text
 //!   a round:  the patterns run during one fault ──> the cluster reports that it has caught up ──> every region is read and judged
 //! ```
 
+mod agreement;
 mod api_patterns;
 mod backend_calls;
 mod history;
+mod hot_keys;
 mod patterns;
 mod rounds;
 pub mod simulated;
+mod tracking;
 
 use std::fmt;
 use std::time::Duration;
@@ -22,10 +25,8 @@ pub use self::patterns::Applications;
 pub use self::rounds::FAULTS;
 use crate::redis::Reply;
 
-/// The number of regions.
-pub const REGIONS: usize = 3;
-/// Daemon `n` is in region `n % REGIONS`.
-pub const DAEMONS: usize = 6;
+/// The number of replicas of each key.
+const REPLICAS: usize = 3;
 
 /// What happens during a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,6 +49,8 @@ pub enum RoundFault {
     PacketLoss,
     /// A daemon begins to leave and is told to stay, so its data moves away and back. Clients must not notice.
     Move,
+    /// A daemon is killed and removed, and a new one joins in its place.
+    Replacement,
 }
 
 /// The state of the links between one region and the others.
@@ -64,8 +67,12 @@ pub enum Links {
 /// The sizes of a run.
 #[derive(Debug, Clone, Copy)]
 pub struct Scale {
-    /// The evictable budget of each daemon, by region.
-    pub budgets: [u64; REGIONS],
+    /// The number of regions. Daemon `n` is in region `n % regions`.
+    pub regions: usize,
+    /// The smallest evictable budget of a daemon.
+    pub budget: u64,
+    /// Whether the daemons keep all records for an absent member, so that its return costs no hot keys.
+    pub is_within_bounds: bool,
     /// The size of a cached page.
     pub page_bytes: usize,
     /// Whether every region gets every page, so that its hit ratio can be compared with the model's.
@@ -74,6 +81,14 @@ pub struct Scale {
     pub log_age: Duration,
     /// An evictable write may be lost with a daemon that crashes within this time.
     pub loss_window: Duration,
+}
+
+impl Scale {
+    /// The number of daemons.
+    #[must_use]
+    pub const fn daemons(&self) -> usize {
+        2 * self.regions
+    }
 }
 
 /// A cluster that the workload can use and break.
@@ -93,6 +108,10 @@ pub trait Deployment {
     async fn kill(&self, daemon: usize);
     /// Starts a daemon again, and returns once it is ready.
     async fn start(&self, daemon: usize);
+    /// Gives a daemon that was killed an empty disk, with which it will join as a new member.
+    async fn remove(&self, daemon: usize);
+    /// Runs a repair of `cache` at a daemon, and returns the number of keys on which the replicas' digests differed.
+    async fn differing_keys(&self, daemon: usize) -> u64;
     /// Changes the links between a region and the others.
     fn set_links(&self, region: usize, links: Links);
 }
@@ -100,7 +119,7 @@ pub trait Deployment {
 /// What an application would have noticed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Wrong {
-    /// A hash or map with some of its fields (C1).
+    /// A hash or map with some of its fields (C2).
     PartOfKey,
     /// A value that was overwritten or removed before the cluster caught up (C1, C2).
     OldValue,
@@ -112,6 +131,12 @@ pub enum Wrong {
     EscapedEntry,
     /// More holders of a semaphore than its limit (C6).
     TooManyHolders,
+    /// Regions that have caught up, and differ in a key or a listing (C1).
+    Disagreement,
+    /// A key that was in constant use, and is gone or has started again (C9 to C11).
+    LostHotKey,
+    /// A client's tracked cache that differs from its daemon's (C12).
+    MissedInvalidation,
     /// The cluster did not catch up.
     NoProgress,
     /// Far fewer hits than a model cache of the same size.
@@ -138,6 +163,11 @@ impl fmt::Display for Report {
         let [ratio, model] = [hits, model_hits].map(|hits| 100.0 * *hits as f64 / (*reads).max(1) as f64);
         write!(f, "{} wrong results in {rounds} rounds and {commands} commands, {errors} errors, ", wrong.len())?;
         write!(f, "hit ratio {ratio:.1} % (model {model:.1} %)")?;
-        wrong.iter().take(10).try_for_each(|(kind, detail)| write!(f, "\n    {kind:?}: {detail}"))
+        let mut sorted = Vec::from_iter(wrong);
+        sorted.sort_by_key(|(kind, _)| *kind);
+        for (kind, detail) in sorted.chunk_by(|one, next| one.0 == next.0).flat_map(|of_kind| of_kind.iter().take(3)) {
+            write!(f, "\n    {kind:?}: {detail}")?;
+        }
+        Ok(())
     }
 }

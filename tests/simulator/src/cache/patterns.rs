@@ -9,13 +9,16 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 use super::history::{History, Write};
-use super::{DAEMONS, Deployment, REGIONS, Report, Scale, Wrong};
+use super::hot_keys;
+use super::{Deployment, Report, Scale, Wrong};
 use crate::redis::{CACHE, DATA, Reply};
 
-const PAGES: usize = 600;
+const PAGES: usize = 900;
 const HASHES: usize = 80;
 /// Enough that only the changes of a hash are replicated.
 pub(super) const FIELDS: usize = 20;
+/// What the store counts for one of them, with its share of the hash's writers.
+const FIELD_BYTES: usize = 40;
 pub(super) const TAGS: usize = 3;
 pub(super) const LIMITERS: usize = 6;
 const LIMIT: u64 = 5;
@@ -37,6 +40,8 @@ pub(super) struct RegionState {
     counts: BTreeSet<(usize, u64)>,
     /// The semaphore's keys that have a holder.
     permits: BTreeSet<String>,
+    pub(super) hot_counts: Vec<u64>,
+    pub(super) counter_resets: usize,
 }
 
 /// The state of all clients.
@@ -46,12 +51,12 @@ pub struct Applications<'a, D> {
     /// The results so far.
     pub report: RefCell<Report>,
     pub(super) history: RefCell<History>,
-    pub(super) regions: RefCell<[RegionState; REGIONS]>,
+    pub(super) regions: RefCell<Vec<RegionState>>,
     pub(super) tagged: RefCell<Vec<String>>,
     /// Whether a load balancer would send clients to each daemon.
-    pub(super) is_up: [Cell<bool>; DAEMONS],
-    pub(super) in_flight: [Cell<usize>; DAEMONS],
-    /// Whether no daemon crashes in this round, so that each region must behave like one Redis.
+    pub(super) is_up: Vec<Cell<bool>>,
+    pub(super) in_flight: Vec<Cell<usize>>,
+    /// Whether no daemon crashes and every key has a reachable replica, so that each region must behave like one Redis.
     pub(super) is_exact: Cell<bool>,
     /// Every region has received the writes that ended before this time.
     pub(super) caught_up_at: Cell<Duration>,
@@ -74,11 +79,11 @@ impl<'a, D: Deployment> Applications<'a, D> {
             deployment,
             scale,
             report: RefCell::default(),
-            history: RefCell::default(),
+            history: RefCell::new(History::new(2 * scale.budget - hot_keys::bytes(scale.regions))),
             regions: RefCell::default(),
             tagged: RefCell::default(),
-            is_up: std::array::from_fn(|_| Cell::new(true)),
-            in_flight: Default::default(),
+            is_up: vec![Cell::new(true); scale.daemons()],
+            in_flight: vec![Cell::new(0); scale.daemons()],
             is_exact: Cell::new(true),
             caught_up_at: Cell::default(),
             began: Instant::now(),
@@ -107,8 +112,8 @@ impl<'a, D: Deployment> Applications<'a, D> {
 
     /// The daemon that a region's load balancer picks.
     pub(super) fn daemon_in(&self, region: usize) -> usize {
-        let first = region + REGIONS * self.below(2);
-        if self.is_up[first].get() { first } else { (first + REGIONS) % DAEMONS }
+        let first = region + self.scale.regions * self.below(2);
+        if self.is_up[first].get() { first } else { (first + self.scale.regions) % self.scale.daemons() }
     }
 
     pub(super) fn page(&self, serial: u64) -> String {
@@ -134,7 +139,7 @@ impl<'a, D: Deployment> Applications<'a, D> {
         None
     }
 
-    async fn send(&self, region: usize, database: u32, command: String) -> Option<Reply> {
+    pub(super) async fn send(&self, region: usize, database: u32, command: String) -> Option<Reply> {
         self.pipeline(region, database, vec![command]).await?.pop()
     }
 
@@ -148,6 +153,7 @@ impl<'a, D: Deployment> Applications<'a, D> {
     pub(super) async fn step(&self, region: usize, client: usize) -> Option<()> {
         match (client, self.below(10)) {
             (0 | 1, _) => self.cache_aside(region).await,
+            (2, choice) if choice < 2 => self.shared_tag(region).await,
             (2, _) => self.hash(region).await,
             (3, choice) if choice < 5 => self.api_cache_aside(region).await,
             (3, _) => self.api_map(region).await,
@@ -159,7 +165,7 @@ impl<'a, D: Deployment> Applications<'a, D> {
     }
 
     async fn write(&self, region: usize, key: &str, command: String, serial: Option<u64>, replaces_before: Duration) -> Option<()> {
-        let bytes = if key.starts_with("hash") { 20 * FIELDS } else { command.len() };
+        let bytes = if key.starts_with("hash") { FIELD_BYTES * FIELDS } else { command.len() };
         let reply = self.send(region, CACHE, command).await;
         self.history.borrow_mut().record(key, Write::new(serial, self.now(), reply.is_some(), replaces_before), bytes);
         reply.map(drop)
@@ -251,7 +257,7 @@ impl<'a, D: Deployment> Applications<'a, D> {
         } else {
             let arguments = format!("{} {} {LIMIT}", self.now().as_millis(), self.next_serial());
             let size = self.send(region, database, format!("EVAL \"{SLIDING_WINDOW}\" 1 {key} {arguments}")).await?.number()?;
-            if size > LIMIT * REGIONS as u64 {
+            if size > LIMIT * self.scale.regions as u64 {
                 self.wrong(Wrong::EndlessLimiter, format_args!("{key} has {size} members"));
             }
         }

@@ -8,31 +8,51 @@ use futures_util::future::join_all;
 use isochrone_command::admin::DepartureOrder;
 use tokio::time::sleep;
 
-use super::RoundFault::{Crash, CrashBesideRestart, CrashInPartition, LongAbsence, LongPartition, Move, PacketLoss, Partition, Restart};
-use super::patterns::{Applications, LIMITERS, TAGS};
-use super::{ApiCall, DAEMONS, Deployment, Links, REGIONS, Report, RoundFault, Wrong};
+use super::RoundFault::{
+    Crash, CrashBesideRestart, CrashInPartition, LongAbsence, LongPartition, Move, PacketLoss, Partition, Replacement, Restart,
+};
+use super::patterns::{Applications, LIMITERS, RegionState, TAGS};
+use super::{ApiCall, Deployment, Links, REPLICAS, Report, RoundFault, Wrong};
 use crate::redis::{CACHE, DATA};
 
 const CLIENTS_PER_REGION: usize = 6;
 const CATCH_UP_MAX: Duration = Duration::from_secs(90);
 const POLL: Duration = Duration::from_millis(200);
-/// Crashes and lapses cost entries that the model keeps.
+/// The model holds only pages, hashes and maps, and keeps its size while a region has one daemon.
 const MODEL_PERCENT_MIN: u64 = 60;
 
 /// All faults.
-pub const FAULTS: [RoundFault; 9] =
-    [Restart, Crash, CrashBesideRestart, CrashInPartition, Partition, LongPartition, LongAbsence, PacketLoss, Move];
+pub const FAULTS: [RoundFault; 10] =
+    [Restart, Crash, CrashBesideRestart, CrashInPartition, Partition, LongPartition, LongAbsence, PacketLoss, Move, Replacement];
+
+impl RoundFault {
+    pub(super) const fn is_crash(self) -> bool {
+        matches!(self, Crash | CrashBesideRestart | CrashInPartition | Replacement)
+    }
+}
 
 impl<D: Deployment> Applications<'_, D> {
     /// Runs the applications during one fault at `daemon`, and judges every region afterwards.
     pub async fn round(&self, fault: RoundFault, daemon: usize) {
-        self.is_exact.set(!matches!(fault, Crash | CrashBesideRestart | CrashInPartition));
-        self.regions.take();
+        let regions = self.scale.regions;
+        self.regions.replace((0..regions).map(|_| RegionState::default()).collect());
         let wrong_before = self.report.borrow().wrong.len();
+        join_all((0..regions).map(|region| self.fill_hot_keys(region))).await;
+        self.catch_up().await;
+        join_all((0..regions).map(|region| self.use_hot_keys(region))).await;
+        sleep(POLL).await;
+        let loses_replicas = regions > REPLICAS && matches!(fault, Partition | LongPartition);
+        self.is_exact.set(!fault.is_crash() && !loses_replicas);
         let is_over = &Cell::new(false);
+        let hot_client = |region| async move {
+            while !is_over.get() {
+                self.use_hot_keys(region).await;
+                sleep(POLL).await;
+            }
+        };
         let client = |number: usize| async move {
             while !is_over.get() {
-                self.step(number % REGIONS, number / REGIONS).await;
+                self.step(number % regions, number / regions).await;
                 sleep(Duration::from_millis(self.below(60) as u64)).await;
             }
         };
@@ -44,9 +64,10 @@ impl<D: Deployment> Applications<'_, D> {
             sleep(Duration::from_millis(self.below(1000) as u64)).await;
             is_over.set(true);
         };
-        tokio::join!(biased; inject, join_all((0..REGIONS * CLIENTS_PER_REGION).map(client)));
+        tokio::join!(biased; inject, join_all((0..regions * CLIENTS_PER_REGION).map(client)), join_all((0..regions).map(hot_client)));
         self.is_exact.set(true);
         self.verify().await;
+        join_all((0..regions).map(|region| self.verify_hot_keys(region, fault, daemon))).await;
         let mut report = self.report.borrow_mut();
         report.rounds += 1;
         for (_, detail) in &mut report.wrong[wrong_before..] {
@@ -74,14 +95,14 @@ impl<D: Deployment> Applications<'_, D> {
             }
             Crash => self.crash(daemon, lasts).await,
             CrashBesideRestart => {
-                let other = (daemon + 1) % DAEMONS;
+                let other = (daemon + 1) % self.scale.daemons();
                 self.stop(other).await;
                 sleep(lasts / 2).await;
                 self.crash(daemon, lasts / 2).await;
                 self.start(other).await;
             }
             CrashInPartition => {
-                let region = self.below(REGIONS);
+                let region = self.below(self.scale.regions);
                 self.deployment.set_links(region, Links::Cut);
                 sleep(lasts / 2).await;
                 let heal = async {
@@ -91,11 +112,18 @@ impl<D: Deployment> Applications<'_, D> {
                 tokio::join!(biased; self.crash(daemon, lasts / 2), heal);
             }
             Partition | LongPartition | PacketLoss => {
-                self.deployment.set_links(daemon % REGIONS, if fault == PacketLoss { Links::Lossy } else { Links::Cut });
+                self.deployment.set_links(daemon % self.scale.regions, if fault == PacketLoss { Links::Lossy } else { Links::Cut });
                 sleep(lasts).await;
-                self.deployment.set_links(daemon % REGIONS, Links::Healthy);
+                self.deployment.set_links(daemon % self.scale.regions, Links::Healthy);
             }
             Move => self.move_away_and_back(daemon).await,
+            Replacement => {
+                let lost = self.kill(daemon).await;
+                sleep(lasts).await;
+                self.deployment.remove(daemon).await;
+                self.start(daemon).await;
+                self.history.borrow_mut().allow_loss(&lost);
+            }
         }
     }
 
@@ -130,29 +158,38 @@ impl<D: Deployment> Applications<'_, D> {
         self.is_up[daemon].set(true);
     }
 
-    async fn crash(&self, daemon: usize, lasts: Duration) {
+    /// Returns the time in which acknowledged writes may be lost.
+    async fn kill(&self, daemon: usize) -> std::ops::Range<Duration> {
         self.is_up[daemon].set(false);
         let from = self.now().saturating_sub(self.scale.loss_window);
         self.deployment.kill(daemon).await;
         // Its last responses may still be in flight.
-        let until = self.now() + self.scale.loss_window;
+        from..self.now() + self.scale.loss_window
+    }
+
+    async fn crash(&self, daemon: usize, lasts: Duration) {
+        let lost = self.kill(daemon).await;
         sleep(lasts).await;
         self.start(daemon).await;
-        self.history.borrow_mut().allow_loss(&(from..until));
+        self.history.borrow_mut().allow_loss(&lost);
     }
 
     /// Waits until the age of their reads says that every daemon has all writes so far.
-    async fn catch_up(&self) -> Option<()> {
+    pub(super) async fn catch_up(&self) -> Option<()> {
         let began = self.now();
         let is_current = |probe: usize| async move {
             let waited = self.now() - began;
-            let reply = self.deployment.call(probe % DAEMONS, format!("probe{}", probe / DAEMONS), ApiCall::Get).await.ok()?;
+            let reply = self
+                .deployment
+                .call(probe % self.scale.daemons(), format!("probe{}", probe / self.scale.daemons()), ApiCall::Get)
+                .await
+                .ok()?;
             Some(reply.age? + POLL / 4 < waited)
         };
         while self.now() < began + CATCH_UP_MAX {
             sleep(POLL).await;
             // With this many keys, each daemon is a replica of one.
-            if join_all((0..16 * DAEMONS).map(is_current)).await.into_iter().all(|is_current| is_current == Some(true)) {
+            if join_all((0..16 * self.scale.daemons()).map(is_current)).await.into_iter().all(|is_current| is_current == Some(true)) {
                 return Some(());
             }
         }
@@ -162,15 +199,16 @@ impl<D: Deployment> Applications<'_, D> {
 
     async fn verify(&self) -> Option<()> {
         self.catch_up().await?;
+        self.delete_matching().await?;
         for tag in 0..TAGS {
-            self.invalidate(self.below(REGIONS), tag).await?;
+            self.invalidate(self.below(self.scale.regions), tag).await?;
         }
         self.catch_up().await?;
         self.caught_up_at.set(self.now());
         self.history.borrow_mut().settle();
         let entries = self.tagged.take();
         let mut served = BTreeMap::new();
-        for region in 0..REGIONS {
+        for region in 0..self.scale.regions {
             self.verify_values(region, &mut served).await?;
             for limiter in 0..2 * LIMITERS {
                 self.check_limiter(region, [CACHE, DATA][limiter % 2], limiter / 2).await?;
@@ -180,7 +218,8 @@ impl<D: Deployment> Applications<'_, D> {
                 self.wrong(Wrong::EscapedEntry, format_args!("region {region} still has {entry}"));
             }
         }
-        join_all((0..DAEMONS).map(|daemon| self.verify_api(daemon))).await.into_iter().collect()
+        join_all((0..self.scale.daemons()).map(|daemon| self.verify_api(daemon))).await;
+        self.verify_agreement().await
     }
 
     /// `served` has the pages that other regions have served.
@@ -195,7 +234,7 @@ impl<D: Deployment> Applications<'_, D> {
         let read = |key: &String| if key.starts_with("hash") { format!("HGET {key} extra") } else { format!("GETRANGE {key} 0 11") };
         let replies = self.pipeline(region, CACHE, keys.iter().map(read).collect()).await?;
         let history = self.history.borrow();
-        let model = BTreeSet::from_iter(history.model(2 * self.scale.budgets[region]));
+        let model = BTreeSet::from_iter(history.model());
         for (key, reply) in keys.iter().zip(replies) {
             let latest = history.latest(key);
             if key.starts_with("page") && latest.iter().all(|write| write.serial.is_some()) {

@@ -139,10 +139,7 @@ impl ReadPath {
         let Some(ticket) = response.ticket else { return };
         let own_ticket = self.copies.cache.own_ticket(wanted.name().hash());
         let Ok(own) = self.undelivered_record(wanted) else { return };
-        if self.oldest_missing(wanted, own.as_ref(), response).is_some() {
-            // If the replica has evicted it, no invalidation will come.
-            return;
-        }
+
         let new_copy = NewCopy { name: wanted.name(), key: wanted.key, record: join(own, response.record.clone()), from, ticket };
         let is_checked = !self.local.options.has_planted_bug(Mutation::KeepOvertakenCopy);
         lock(&self.copies.holder).insert(&self.copies.cache, own_ticket, new_copy, is_checked);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use isochrone_ident::{NodeId, Slot};
 use isochrone_replica::{Differing, Item, Sequence, Verdict};
+use isochrone_store::internal::ReplicaStore;
 use isochrone_store::parse_item_name;
 
 use super::compare::{PeerComparison, RepairTally, UNEXPECTED_RESPONSE};
@@ -15,8 +16,6 @@ use super::messages::{CompareQuery, CompareResponse};
 use super::pull::{KeyToPull, PullSource};
 use crate::cluster::view::ClusterView;
 use crate::eventual::repair::AntiEntropy;
-use crate::eventual::revalidation::Cause;
-use crate::options::Mutation;
 use crate::wire::ReplicationResponse;
 use crate::wire::error::ExchangeError;
 
@@ -25,7 +24,7 @@ impl AntiEntropy {
     pub(crate) async fn catch_up_after_lapse(self: Arc<Self>, peer: NodeId, through: Sequence) -> ReplicationResponse {
         let mut backoff = self.local.options.resend_pauses();
         tracing::info!(%peer, "a peer trimmed log entries that this node had not received; catching up by anti-entropy");
-        let mut is_cache_current = !self.local.has_cache_rule(Mutation::NoRevalidation);
+        let mut is_cache_current = !self.local.has_cache_rules();
         loop {
             match self.try_catch_up(peer, &mut is_cache_current).await {
                 Ok(tally) => {
@@ -41,10 +40,32 @@ impl AntiEntropy {
     async fn try_catch_up(&self, peer: NodeId, is_cache_current: &mut bool) -> Result<RepairTally, ExchangeError> {
         // The cache comes first, because the rest fails for as long as the durable budget is full.
         if !*is_cache_current {
-            self.revalidation.compare(peer, None, Cause::Lapse, self.revalidation.received_from(peer)).await?;
+            if self.catch_up_cache(peer).await? {
+                // Only the replicas know what became of the writes that it had accepted for them.
+                self.operations.recovery.compare_with_all();
+            }
             *is_cache_current = true;
         }
-        let comparison = self.comparison_with(peer, None, true);
+        let mut comparison = self.comparison_with(peer, None, true);
+        comparison.scope.cut = None;
+        self.pull_all(comparison).await
+    }
+
+    /// Gets every evictable write that `peer` has for this daemon. Returns whether the peer has forgotten some (C11).
+    pub(crate) async fn catch_up_cache(&self, peer: NodeId) -> Result<bool, ExchangeError> {
+        if !self.local.replicates_evictions() {
+            self.states.drop_evictable_keys().await?;
+            return Ok(false);
+        }
+        let mut comparison = self.comparison_with(peer, None, true);
+        comparison.scope.with_durable = false;
+        self.pull_all(comparison).await?;
+        let has_forgotten = self.states.evict_forgotten(peer).await?;
+        self.store.sync().await?;
+        Ok(has_forgotten)
+    }
+
+    async fn pull_all(&self, comparison: PeerComparison) -> Result<RepairTally, ExchangeError> {
         let mut tally = RepairTally::default();
         let slots: Vec<Slot> = self.differing_slots(&comparison, &mut tally).await?;
         tally.add(&self.repair_slots(&comparison, &slots).await?);
@@ -73,7 +94,7 @@ impl AntiEntropy {
     fn undelivered_key(&self, comparison: &PeerComparison, theirs: &Item) -> Option<KeyToPull> {
         let (ns, kind, key) = parse_item_name(&theirs.name).ok()?;
         let slot = ClusterView::slot(&ns, key.as_bytes());
-        let mine = self.store.get(slot, &ns, kind, key.as_bytes()).ok()?;
+        let mine = self.store.peek(slot, &ns, kind, key.as_bytes()).ok()?;
         // Only their fingerprints could tell whether two states with the same version are equal, so such a row is pulled.
         let mine = mine.map(|record| Item { version: record.version, gone_at: None, ..theirs.clone() });
         let verdict = self.comparison_basis(true).0.judge(&Differing { mine: mine.as_ref(), theirs: Some(theirs) }, kind, |_| true);

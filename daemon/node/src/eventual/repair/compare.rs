@@ -4,23 +4,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{FutureExt, StreamExt};
 use isochrone_gossip::{Call, Traffic};
 use isochrone_ident::{Hlc, Kind, Namespace, NodeId, Slot, Version, lock};
 use isochrone_replica::{
-    ComparisonBasis, Differing, GROUPS, Item, Marks, SPAN_SLOTS, Sums, Verdict, bucket_in, differing, differing_items,
+    ComparisonBasis, Differing, GROUPS, Item, Marks, SPAN_SLOTS, Sums, Verdict, bucket_in, differing, differing_items, is_object_version,
 };
+use isochrone_store::internal::{CacheCut, ReplicatedCache};
 use isochrone_store::parse_item_name;
 
 use super::count_bytes;
 use super::messages::{CompareQuery, CompareRequest, CompareResponse, ItemPage, ROOTS_MAX};
 use super::pull::KeyToPull;
 use super::scope::RepairScope;
+use crate::eventual::cache::messages::CacheRequest;
 use crate::eventual::repair::AntiEntropy;
-use crate::wire;
 use crate::wire::error::ExchangeError;
+use crate::{Mutation, wire};
 
 /// The number of slots descended into at a time. Their groups or buckets fill one response.
 const SLOTS_PER_STEP: usize = 64;
+/// A step takes four round trips, and most slots of a busy cache differ.
+const CONCURRENT_STEPS: usize = 8;
 /// The timeout for a peer's response. A peer that is asked to run its own comparison has as much work as this node had.
 pub(crate) const CALL_DEADLINE: Duration = Duration::from_secs(20);
 
@@ -69,7 +74,14 @@ impl AntiEntropy {
     /// Prepares a comparison of what this node needs with what `peer` holds, under the current placement. If `forced` is set, writes that
     /// may still be in flight are also pulled.
     pub(crate) fn comparison_with(&self, peer: NodeId, only: Option<Namespace>, forced: bool) -> PeerComparison {
-        PeerComparison { peer, scope: RepairScope::new(self.local.view.load_full(), self.local.id(), peer, only.clone()), only, forced }
+        let has_caches = self.local.replicates_evictions() && !self.local.options.has_planted_bug(Mutation::CompareOnlyDurable);
+        let cut = has_caches.then(|| CacheCut { now: self.local.now(), dead_after: forced.then(|| self.watermarks.stable()) });
+        PeerComparison {
+            peer,
+            scope: RepairScope::new(self.local.view.load_full(), self.local.id(), peer, only.clone(), cut),
+            only,
+            forced,
+        }
     }
 
     pub(super) async fn send_compare_query(
@@ -78,9 +90,15 @@ impl AntiEntropy {
         ask: CompareQuery,
         tally: &mut RepairTally,
     ) -> Result<CompareResponse, ExchangeError> {
-        let body = wire::encode(&CompareRequest { phase: comparison.scope.phase(), only: comparison.only.clone(), ask });
+        let request = CompareRequest { phase: comparison.scope.phase(), only: comparison.only.clone(), ask };
+        let (service, body) = match comparison.scope.cut {
+            Some(cut) => {
+                (wire::EVICTABLE, wire::encode(&CacheRequest::Compare { request, cut, with_durable: comparison.scope.with_durable }))
+            }
+            None => (wire::COMPARE, wire::encode(&request)),
+        };
         let sent = body.len();
-        let call = Call { service: wire::COMPARE, class: Traffic::Bulk, deadline: CALL_DEADLINE, body, retries: true };
+        let call = Call { service, class: Traffic::Bulk, deadline: CALL_DEADLINE, body, retries: true };
         let bytes = self.local.mesh.ask(comparison.peer, call).await?;
         self.count_and_throttle(sent, bytes.len(), tally).await;
         wire::read(&bytes)
@@ -121,7 +139,7 @@ impl AntiEntropy {
     /// The slots in which anything differs.
     pub(super) async fn differing_slots(&self, comparison: &PeerComparison, tally: &mut RepairTally) -> Result<Vec<Slot>, ExchangeError> {
         let theirs = self.request_marks(comparison, CompareQuery::Spans, tally).await?;
-        let mine = self.roots(&comparison.scope)?.spans();
+        let mine = self.spans(&comparison.scope).await?;
         let spans: BTreeSet<usize> = differing(&mine, &theirs).into_iter().collect();
         if comparison.only.is_none() {
             self.repair.forget_divergence(comparison.peer, Slot::all());
@@ -137,17 +155,22 @@ impl AntiEntropy {
         let mut tally = RepairTally::default();
         for slots in slots.chunks(ROOTS_MAX) {
             let theirs = self.request_sums(comparison, CompareQuery::Roots(slots.to_vec()), &mut tally).await?;
-            let mut mine = Vec::with_capacity(slots.len());
-            for &slot in slots {
-                mine.push(self.digest(&comparison.scope, slot)?.root());
-            }
+            let mine = self.roots(&comparison.scope, slots.to_vec()).await?;
             self.repair.forget_divergence(comparison.peer, slots.iter().copied());
             let apart: Vec<Slot> = differing(&mine, &theirs).into_iter().filter_map(|at| slots.get(at).copied()).collect();
-            for step in apart.chunks(SLOTS_PER_STEP) {
-                let buckets = self.differing_buckets(comparison, step, &mut tally).await?;
-                self.repair_buckets(comparison, buckets, &mut tally).await?;
+            let steps = Vec::from_iter(apart.chunks(SLOTS_PER_STEP).map(|step| self.repair_step(comparison, step).boxed()));
+            let mut steps = futures_util::stream::iter(steps).buffer_unordered(CONCURRENT_STEPS);
+            while let Some(step) = steps.next().await {
+                tally.add(&step?);
             }
         }
+        Ok(tally)
+    }
+
+    async fn repair_step(&self, comparison: &PeerComparison, slots: &[Slot]) -> Result<RepairTally, ExchangeError> {
+        let mut tally = RepairTally::default();
+        let buckets = self.differing_buckets(comparison, slots, &mut tally).await?;
+        self.repair_buckets(comparison, buckets, &mut tally).await?;
         Ok(tally)
     }
 
@@ -160,7 +183,7 @@ impl AntiEntropy {
         let theirs = self.request_marks(comparison, CompareQuery::Groups(slots.to_vec()), tally).await?;
         let (mut digests, mut groups) = (BTreeMap::new(), Vec::new());
         for (&slot, theirs) in slots.iter().zip(chunks_or_none(&theirs, slots.len())) {
-            let digest = self.digest(&comparison.scope, slot)?;
+            let digest = comparison.scope.digest(&self.store, slot)?;
             groups.extend(differing(&digest.groups(), theirs).into_iter().filter_map(|group| Some((slot, u8::try_from(group).ok()?))));
             digests.insert(slot, digest);
         }
@@ -223,10 +246,10 @@ impl AntiEntropy {
         let is_covered = |item: &Item| page.next.as_ref().is_none_or(|last| item.name <= last);
         let (mut items, mut place) = (Vec::new(), after);
         loop {
-            let own = self.store.scan_buckets(
+            let own = self.store.scan_all_buckets(
                 slot,
                 buckets,
-                |ns| comparison.scope.includes(slot, ns),
+                &|ns| comparison.scope.includes(slot, ns),
                 place.as_deref(),
                 super::messages::ITEMS_MAX,
             )?;
@@ -265,7 +288,9 @@ impl AntiEntropy {
             if flush.is_some_and(|flush| one.mine.into_iter().chain(one.theirs).all(|item| item.version < flush)) {
                 continue;
             }
-            match basis.judge(one, kind, |version| arrived.has(version)) {
+            let verdict = basis.judge(one, kind, |version| arrived.has(version));
+            tracing::trace!(peer = %comparison.peer, ?one, ?verdict, "a key differs");
+            match verdict {
                 Verdict::Pull => {
                     wanted.push(KeyToPull { slot, name });
                     differing += 1;
@@ -273,6 +298,10 @@ impl AntiEntropy {
                 Verdict::Theirs { overdue } => {
                     tally.theirs += 1;
                     differing += u64::from(overdue);
+                    // A later object may lack writes of the earlier one (R1).
+                    if comparison.forced && one.theirs.is_some() && one.mine.is_some_and(|mine| is_object_version(mine.version)) {
+                        wanted.push(KeyToPull { slot, name });
+                    }
                 }
                 Verdict::OnItsWay | Verdict::Settled => {}
             }

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   schedule ── every 30 to 60 s, on rejoin, after a move ──┐
+//!   recovery ── the cache has lost entries (C10) ───────────┤
 //!   operator ── `isochrone repair` ─────────────────────────┤   forced
 //!   catch_up ── the peer reports that we lapsed (E5) ───────┼──> compare ──COMPARE──> responder (the other replica's digests)
 //!   slot move ─ before a slot counts as filled ─────────────┘       │
@@ -52,7 +53,6 @@ pub(crate) struct AntiEntropy {
     pub(crate) operations: Arc<OperationLog>,
     pub(crate) states: Arc<StateExchange>,
     pub(crate) reads: Arc<ReadPath>,
-    pub(crate) revalidation: Arc<super::revalidation::Revalidation>,
     pub(crate) repair: RepairState,
     pub(crate) store: Store,
 }

@@ -100,6 +100,7 @@ impl AntiEntropy {
             if self.local.view.load().phase_number() != comparison.scope.phase() {
                 return Err(ExchangeError::Unavailable("the placement has changed"));
             }
+            let _hold = self.watermarks.hold_tombstones();
             let stable = self.watermarks.stable();
             let mut page: PulledPage = self.states.pull_page(comparison.peer, &names, Traffic::Bulk).await?;
             let asked: BTreeSet<&RecordName> = names.iter().collect();
@@ -115,7 +116,9 @@ impl AntiEntropy {
                     entry.record = remainder;
                 }
             }
-            tally.keys_pulled += self.merge_pulled(std::mem::take(&mut page.entries)).await?;
+            let changed = self.states.merge(Some(comparison.peer), std::mem::take(&mut page.entries)).await?;
+            metrics::counter!("isochrone_repair_keys_pulled_total").increment(changed);
+            tally.keys_pulled += changed;
             page
         };
         for key in wanted.iter().take(page.looked_at) {
@@ -133,18 +136,5 @@ impl AntiEntropy {
         left.version.hlc <= self.watermarks.stable()
             && !left.is_visible(self.local.now(), self.local.options.clock.ahead_ms_max)
             && matches!(self.store.get(ClusterView::slot(&entry.ns, key), &entry.ns, entry.kind, key), Ok(None))
-    }
-
-    /// Merges states. Returns how many keys changed.
-    async fn merge_pulled(&self, entries: Vec<Entry>) -> Result<u64, ExchangeError> {
-        if entries.is_empty() {
-            return Ok(0);
-        }
-        self.states.check_namespaces(&entries)?;
-        self.states.observe_times(&entries)?;
-        let committed = self.states.merge(entries, false).await?;
-        let changed = committed.outcomes.iter().filter(|outcome| outcome.taken).count() as u64;
-        metrics::counter!("isochrone_repair_keys_pulled_total").increment(changed);
-        Ok(changed)
     }
 }

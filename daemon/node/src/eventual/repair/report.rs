@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use isochrone_command::admin::{Away, Divergence, PeerReplication, ReplicationReport};
-use isochrone_config::Retention;
 use isochrone_gossip::Liveness;
 use isochrone_ident::{Hlc, Namespace, NodeId, Slot, lock};
 use isochrone_replica::Sequence;
@@ -75,11 +74,10 @@ impl AntiEntropy {
         divergence.into_iter().flat_map(of_peer).collect()
     }
 
-    /// Whether this daemon and `peer` both replicate `slot` in some durable namespace.
+    /// Whether this daemon and `peer` both replicate `slot` in some namespace.
     fn is_compared(&self, view: &ClusterView, peer: NodeId, slot: Slot) -> bool {
         let needs = |node, ns| view.needs_writes(node, ns, slot);
-        let mut durable = view.namespaces().filter(|spec| spec.keeping == Retention::Durable);
-        view.members.contains_key(&peer) && durable.any(|spec| needs(self.local.id(), &spec.name) && needs(peer, &spec.name))
+        view.members.contains_key(&peer) && view.namespaces().any(|spec| needs(self.local.id(), &spec.name) && needs(peer, &spec.name))
     }
 
     /// A member's region, or an empty string for a non-member.
@@ -87,12 +85,11 @@ impl AntiEntropy {
         self.local.view.load().members.get(&node).map_or_else(String::new, |member| member.region.to_string())
     }
 
-    /// Whether this node needs `slot` in the durable namespace `only`, or in any durable namespace if that is `None`.
+    /// Whether this node needs `slot` in the namespace `only`, or in any if that is `None`.
     pub(super) fn holds(&self, only: Option<&Namespace>, slot: Slot) -> bool {
         let view = self.local.view.load();
         let is_meant = |ns: &Namespace| only.is_none_or(|only| only == ns);
-        view.namespaces()
-            .any(|spec| is_meant(&spec.name) && spec.keeping == Retention::Durable && view.needs_writes(self.local.id(), &spec.name, slot))
+        view.namespaces().any(|spec| is_meant(&spec.name) && view.needs_writes(self.local.id(), &spec.name, slot))
     }
 
     /// Counts the keys in slots with a removed or unreachable replica. Removing a member automatically starts a move that replaces it.

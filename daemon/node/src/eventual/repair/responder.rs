@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use isochrone_gossip::PeerBytes;
 use isochrone_ident::{Hlc, NodeId, Slot, lock};
-use isochrone_replica::{GROUPS, Marks, Roots, SlotDigest, Sums};
-use isochrone_store::internal::PAGE_KEY_BYTES_MAX;
+use isochrone_replica::{GROUPS, Marks, Roots, SPANS, SlotDigest, Sums};
+use isochrone_store::internal::{CacheCut, PAGE_KEY_BYTES_MAX, ReplicatedCache};
 
 use super::count_bytes;
 use super::messages::{CompareQuery, CompareRequest, CompareResponse, ITEMS_MAX, ItemPage, PARTS_MAX, ROOTS_MAX};
@@ -25,52 +25,56 @@ const SCANNED_ROWS_MAX: usize = 16 * ITEMS_MAX;
 impl AntiEntropy {
     /// Serves a peer's comparison request.
     pub(crate) async fn serve_compare(self: &Arc<Self>, from: NodeId, body: &PeerBytes) -> Result<Bytes, ExchangeError> {
-        let request: CompareRequest = wire::read(body)?;
-        let scope = RepairScope::new(self.local.view.load_full(), from, self.local.id(), request.only.clone());
+        self.respond(from, wire::read(body)?, None, true, body.len()).await
+    }
+
+    pub(crate) async fn respond(
+        self: &Arc<Self>,
+        from: NodeId,
+        request: CompareRequest,
+        cut: Option<CacheCut>,
+        with_durable: bool,
+        request_bytes: usize,
+    ) -> Result<Bytes, ExchangeError> {
+        let mut scope = RepairScope::new(self.local.view.load_full(), from, self.local.id(), request.only.clone(), cut);
+        scope.with_durable = with_durable;
         if scope.phase() != request.phase {
             return Err(ExchangeError::OtherPlacement { here: scope.phase(), asked: request.phase });
         }
         let shown = match request.ask {
-            CompareQuery::Spans => CompareResponse::Marks(Marks(self.roots(&scope)?.spans().to_vec())),
+            CompareQuery::Spans => CompareResponse::Marks(Marks(self.spans(&scope).await?.to_vec())),
             CompareQuery::Roots(slots) => {
-                CompareResponse::Sums(Sums(self.digests(&scope, slots, ROOTS_MAX, |digest| vec![digest.root()])?))
+                CompareResponse::Sums(Sums(self.roots(&scope, slots.into_iter().take(ROOTS_MAX).collect()).await?))
             }
-            CompareQuery::Groups(slots) => {
-                CompareResponse::Marks(Marks(self.digests(&scope, slots, PARTS_MAX, |digest| digest.groups().to_vec())?))
-            }
+            CompareQuery::Groups(slots) => CompareResponse::Marks(Marks(self.groups(&scope, slots)?)),
             CompareQuery::Buckets(groups) => CompareResponse::Sums(Sums(self.buckets(&scope, groups)?)),
             CompareQuery::Items { wanted, after } => CompareResponse::Items(self.item_pages(&scope, wanted, after)?),
             CompareQuery::Undelivered { after } => self.undelivered(&scope, after)?,
             CompareQuery::Look(slots) => CompareResponse::Looked(self.repair_on_request(from, request.only, slots).await?),
         };
         let response = wire::encode(&shown);
-        count_bytes(response.len(), body.len());
+        count_bytes(response.len(), request_bytes);
         Ok(response)
     }
 
-    /// The roots of all slots.
-    pub(super) fn roots(&self, scope: &RepairScope) -> Result<Roots, ExchangeError> {
-        let roots = self.store.slot_roots(|slot, ns| scope.includes(slot, ns)).ok_or(ExchangeError::Unavailable(DIGESTS_NOT_READY))?;
-        Ok(Roots::of(|slot| roots.get(usize::from(slot)).copied().unwrap_or(0)))
+    /// The marks of all spans of slots.
+    pub(super) async fn spans(&self, scope: &RepairScope) -> Result<[u64; SPANS], ExchangeError> {
+        let roots = self.roots(scope, Slot::all().collect()).await?;
+        Ok(Roots::of(|slot| roots[usize::from(slot)]).spans())
     }
 
-    /// The digest of a slot's rows.
-    pub(super) fn digest(&self, scope: &RepairScope, slot: Slot) -> Result<SlotDigest, ExchangeError> {
-        self.store.slot_digest(slot, |ns| scope.includes(slot, ns)).ok_or(ExchangeError::Unavailable(DIGESTS_NOT_READY))
+    pub(super) async fn roots(&self, scope: &RepairScope, slots: Vec<Slot>) -> Result<Vec<u128>, ExchangeError> {
+        let scope = scope.clone();
+        let store = self.store.clone();
+        self.local.run_blocking(move || slots.into_iter().map(|slot| Ok(scope.digest(&store, slot)?.root())).collect()).await
     }
 
-    fn digests<T>(
-        &self,
-        scope: &RepairScope,
-        slots: Vec<Slot>,
-        max: usize,
-        extract: fn(SlotDigest) -> Vec<T>,
-    ) -> Result<Vec<T>, ExchangeError> {
-        let mut values = Vec::new();
-        for slot in slots.into_iter().take(max) {
-            values.extend(extract(self.digest(scope, slot)?));
+    fn groups(&self, scope: &RepairScope, slots: Vec<Slot>) -> Result<Vec<u64>, ExchangeError> {
+        let mut marks = Vec::new();
+        for slot in slots.into_iter().take(PARTS_MAX) {
+            marks.extend(scope.digest(&self.store, slot)?.groups());
         }
-        Ok(values)
+        Ok(marks)
     }
 
     fn buckets(&self, scope: &RepairScope, groups: Vec<(Slot, u8)>) -> Result<Vec<u128>, ExchangeError> {
@@ -79,7 +83,7 @@ impl AntiEntropy {
         for (slot, group) in groups.into_iter().take(PARTS_MAX) {
             let digest = match last.take() {
                 Some((of, digest)) if of == slot => digest,
-                _ => self.digest(scope, slot)?,
+                _ => scope.digest(&self.store, slot)?,
             };
             sums.extend(digest.buckets(usize::from(group)));
             last = Some((slot, digest));
@@ -98,7 +102,7 @@ impl AntiEntropy {
         let mut key_bytes = 0;
         for (slot, buckets) in wanted.into_iter().take(PARTS_MAX) {
             let after = after.take();
-            let page = self.store.scan_buckets(slot, &buckets, |ns| scope.includes(slot, ns), after.as_deref(), left)?;
+            let page = self.store.scan_all_buckets(slot, &buckets, &|ns| scope.includes(slot, ns), after.as_deref(), left)?;
             left = left.saturating_sub(page.items.len());
             key_bytes += page.items.iter().map(|item| item.name.len()).sum::<usize>();
             let is_partial = page.next.is_some();
@@ -123,9 +127,9 @@ impl AntiEntropy {
         let mut name = after.map(|(_, name)| name);
         for slot in Slot::all().filter(|slot| first.is_none_or(|first| *slot >= first)) {
             let mut place = name.take();
-            while self.store.slot_totals(slot).keys > 0 {
+            while self.store.may_have_records(slot) {
                 let page =
-                    self.store.scan_buckets(slot, &all, |ns| scope.is_needed_but_incomplete(slot, ns), place.as_deref(), ITEMS_MAX)?;
+                    self.store.scan_all_buckets(slot, &all, &|ns| scope.is_needed_but_incomplete(slot, ns), place.as_deref(), ITEMS_MAX)?;
                 looked_at += page.items.len();
                 key_bytes += page.items.iter().map(|item| item.name.len()).sum::<usize>();
                 items.extend(page.items.into_iter().filter(|item| item.version.hlc > promised));

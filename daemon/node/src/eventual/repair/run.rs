@@ -8,13 +8,12 @@ use std::time::Duration;
 use isochrone_command::admin::{OperatorRefusal, RepairFailure, RepairProgress, RepairRequest};
 use isochrone_config::Retention;
 use isochrone_gossip::CallError;
-use isochrone_ident::{Hlc, Namespace, NodeId, Slot};
+use isochrone_ident::{Namespace, NodeId, Slot};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use super::compare::{PeerComparison, RepairTally};
 use super::messages::{CompareQuery, CompareResponse};
 use crate::eventual::repair::AntiEntropy;
-use crate::eventual::revalidation::Cause;
 use crate::wire::error::ExchangeError;
 
 /// The number of slots between checks of whether the operator is still waiting.
@@ -39,7 +38,7 @@ impl AntiEntropy {
         let view = self.local.view.load();
         if let Some(ns) = &request.namespace {
             let spec = view.namespace(ns).ok_or_else(|| OperatorRefusal::NotFound(format!("there is no namespace `{ns}`")))?;
-            if spec.keeping == Retention::Evictable && !self.local.has_cache_rules() {
+            if spec.keeping == Retention::Evictable && !self.local.replicates_evictions() {
                 return Err(OperatorRefusal::Conflict(format!("namespace {ns} is evictable: run `isochrone upgrade finish` first")));
             }
         }
@@ -65,8 +64,7 @@ impl RepairRun {
         }
         self.publish(|progress| progress.bytes_sent = 0);
         for (peer, slots) in peers {
-            let shares_cache = self.shares_cache_with(peer);
-            if slots.is_empty() && !shares_cache {
+            if slots.is_empty() {
                 continue;
             }
             let region = self.context.region_of(peer);
@@ -81,9 +79,7 @@ impl RepairRun {
                 tokio::time::sleep(RETRY_PAUSE).await;
                 result = self.compare_with(peer, &slots, &mut done).await;
             }
-            if result.is_ok() && shares_cache {
-                result = self.compare_caches(peer).await;
-            }
+
             if let Err(reason) = result {
                 self.finished(&slots[done..]);
                 let failure =
@@ -95,25 +91,6 @@ impl RepairRun {
             }
         }
         self.publish(|progress| (progress.peer, progress.region, progress.done) = (None, None, true));
-    }
-
-    fn shares_cache_with(&self, peer: NodeId) -> bool {
-        let local = &self.context.local;
-        let view = local.view.load();
-        let is_meant = |ns: &&Namespace| view.is_evictable(ns) && self.only.as_ref().is_none_or(|only| only == *ns);
-        let is_shared = |ns| Slot::all().any(|slot| view.is_full(peer, ns, slot) && view.is_full(local.id(), ns, slot));
-        local.has_cache_rules() && view.namespaces().map(|spec| &spec.name).filter(is_meant).any(is_shared)
-    }
-
-    async fn compare_caches(&self, peer: NodeId) -> Result<(), ExchangeError> {
-        let tally = self.context.revalidation.compare(peer, self.only.as_ref(), Cause::Repair, Hlc::ZERO).await?;
-        self.publish(|progress| {
-            progress.keys_compared += tally.compared;
-            progress.keys_differing += tally.pulled + tally.pushed;
-            progress.keys_pulled += tally.pulled;
-            progress.keys_pushed += tally.pushed;
-        });
-        Ok(())
     }
 
     fn shared_with(&self, peer: NodeId) -> Vec<Slot> {

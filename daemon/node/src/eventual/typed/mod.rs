@@ -7,7 +7,7 @@
 //! cannot be fetched, the change is rejected.
 //!
 //! In a cache, a daemon that is no replica observes before every change. Otherwise it would begin a second state beside the replicas' one,
-//! and a region that has evicted theirs would take it for the whole key (C1).
+//! which an eviction of theirs would leave as a part of the key (C2).
 
 mod convert;
 
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isochrone_command::{Datum, Level, Receipt, Refusal, SessionToken, Source, TypedWrite, TypedWritten};
-use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version};
+use isochrone_ident::{Key, Kind, Namespace, Slot, Version};
 use isochrone_replica::{Causes, Change, ChangeRefused, Entry, Record, Session, Stamp, TypedLimits};
 use isochrone_store::internal::ReplicaStore;
 use isochrone_store::{Committed, Durability, KeptAnswer, Placed, RequestKey, Write, WriteError, WriteSet};
@@ -76,7 +76,7 @@ impl WritePath {
         let PendingChange { ns, kind, key, slot, .. } = &pending;
         let wanted = KeyLookup { spec, slot: *slot, ns, kind: *kind, key, session: &session, deadline };
         let observed = self.observe_for(&view, &wanted, &pending, level).await?;
-        // A response that showed more than this daemon stores would hide from its client that the write began the key again (C1).
+        // A response that showed more than this daemon stores would hide from its client that the write began the key again (C2).
         let is_whole = observed.is_some() || self.is_remote_cache(&view, &wanted, &pending);
         let ended = self.apply_change(&view, &wanted, &pending, observed).await?;
         if level == Level::Quorum {
@@ -140,17 +140,21 @@ impl WritePath {
         if convert::needs_observed_state(&pending.change) {
             let observed = self.observe(view, wanted, level).await?;
             if is_remote_cache {
-                self.states.adopt_replicas_loss(view, wanted.ns, wanted.slot, wanted.deadline).await;
+                self.drop_evicted_leftover(wanted, observed.as_ref()).await?;
             }
             return Ok(observed);
         }
         let is_behind = self.sessions.lacks(wanted.session).is_some();
         if !is_behind && !is_remote_cache {
+            self.reads.complete(wanted.spec, wanted.kind, wanted.key, false).await;
             return Ok(None);
         }
         let wanted = KeyLookup { deadline: wanted.deadline.min(Instant::now() + SESSION_WAIT_MAX), ..*wanted };
         // A partitioned region still accepts the change (E5), and responds with what it knows.
         let observed = self.observe(view, &wanted, level).await.ok().flatten();
+        if is_remote_cache {
+            self.drop_evicted_leftover(&wanted, observed.as_ref()).await?;
+        }
         if is_behind || !self.store.contains(wanted.slot, wanted.ns, wanted.kind, wanted.key) {
             return Ok(observed);
         }
@@ -163,6 +167,18 @@ impl WritePath {
             self.store.commit(set).await.map_err(|error| refusal_of(&error))?;
         }
         Ok(None)
+    }
+
+    /// Evictions reach only replicas. So what this daemon has delivered, and a replica does not have, must not be changed further (C2).
+    async fn drop_evicted_leftover(&self, wanted: &KeyLookup<'_>, observed: Option<&Record>) -> Result<(), Refusal> {
+        if let Some(own) = self.reads.own_record(wanted)?
+            && self.reads.is_leftover(wanted, &own)
+            && observed.is_none_or(|observed| observed.is_older_than(&own))
+        {
+            let record = (wanted.slot, wanted.ns.clone(), wanted.kind, wanted.key.clone(), own.version);
+            self.store.forget(vec![record]).await.map_err(|error| refusal_of(&error))?;
+        }
+        Ok(())
     }
 
     /// Fetches the state that a change acts on. Returns `None` if the local store already has it.
@@ -235,9 +251,7 @@ impl WritePath {
 
     fn change_set(&self, pending: &PendingChange, observed: Option<Record>) -> (WriteSet, Version) {
         let now = self.local.now();
-        let issued = self.local.stamps.issue(now);
-        let announcement = self.announce_removal(pending, issued);
-        let version = if announcement.is_some() { self.local.stamps.issue_untracked(now) } else { issued };
+        let version = self.local.stamps.issue(now);
         let stamp = Stamp {
             version,
             actor: self.actors.of(pending.evictable),
@@ -253,10 +267,14 @@ impl WritePath {
             write,
             evictable: pending.evictable,
         };
-        let write = |change, stamp| Write::Change { change, stamp, limits: pending.limits, causes: pending.causes.clone() };
+
         let mut entries = Vec::from_iter(observed.map(|record| place(Write::Merge(record))));
-        entries.extend(announcement.map(|change| place(write(change, Stamp { version: issued, ..stamp }))));
-        entries.push(place(write(pending.change.clone(), stamp)));
+        entries.push(place(Write::Change {
+            change: pending.change.clone(),
+            stamp,
+            limits: pending.limits,
+            causes: pending.causes.clone(),
+        }));
         let first = IdempotencyRecord { fingerprint: pending.fingerprint, version };
         let until = now.plus_millis(millis(self.local.options.idempotency_ttl));
         let kept = |key| KeptAnswer { key, until, body: wire::encode(&first), counted: pending.kind == Kind::Counter };
@@ -268,25 +286,7 @@ impl WritePath {
             durability: if pending.evictable { Durability::Relaxed } else { Durability::AtOnce },
             ..WriteSet::default()
         };
-        (set, issued)
-    }
-
-    /// If a removal may be meant for something that the cache has lost, returns the empty change that must precede it. The other replicas
-    /// then drop what this one lacks (C2).
-    fn announce_removal(&self, pending: &PendingChange, version: Version) -> Option<Change> {
-        if !pending.evictable || self.store.lost_through(pending.slot) == Hlc::ZERO || !self.local.has_cache_rules() {
-            return None;
-        }
-        let empty = match &pending.change {
-            Change::UpdateSet { remove, .. } if !remove.is_empty() => Change::UpdateSet { add: Vec::new(), remove: Vec::new() },
-            Change::UpdateMap { remove, .. } if !remove.is_empty() => {
-                Change::UpdateMap { set: Vec::new(), remove: Vec::new(), add: Vec::new(), claim: None }
-            }
-            _ => return None,
-        };
-        // So that it accepts no lost life while the removal is in flight, and a peer that misses the removal learns of it in revalidation.
-        self.store.record_loss(pending.slot, version.hlc.previous());
-        Some(empty)
+        (set, version)
     }
 
     async fn typed_written(

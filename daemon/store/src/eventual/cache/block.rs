@@ -15,7 +15,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use isochrone_ident::{Hlc, Incarnation, NodeId, Slot, Version, WallMicros};
-use isochrone_replica::internal::oldest_write;
+use isochrone_replica::internal::{lacks_bytes, oldest_write};
 use isochrone_replica::{Causes, Record};
 use redb::StorageBackend;
 use serde::{Deserialize, Serialize};
@@ -66,6 +66,11 @@ pub(crate) struct EntryHead {
 }
 
 impl EntryHead {
+    /// Whether it is that of a string without its bytes (C8). Any other object has a length.
+    pub(super) const fn lacks_bytes(&self) -> bool {
+        self.oldest.is_some() && self.value_bytes == 0
+    }
+
     pub(crate) fn of(stored: &StoredRecord<'_>) -> Self {
         let value_bytes = u32::try_from(stored.value_bytes()).unwrap_or(u32::MAX);
         Self { version: stored.version, is_live: stored.is_live(), expires_at: stored.expires_at(), value_bytes, oldest: None }
@@ -151,7 +156,11 @@ impl BlockBuilder {
         encode_into(&(&stored.causes, &stored.state), &mut self.bytes);
         let (checksum, body) = self.bytes[start..].split_at_mut(CHECKSUM_BYTES);
         checksum.copy_from_slice(&value_checksum(name, stored.version.hlc, body));
-        self.push_head(slot, name, EntryHead { oldest, ..EntryHead::of(&stored) }, self.bytes.len() - start);
+        let mut head = EntryHead { oldest, ..EntryHead::of(&stored) };
+        if lacks_bytes(record) {
+            head.value_bytes = 0;
+        }
+        self.push_head(slot, name, head, self.bytes.len() - start);
     }
 
     /// Adds a value that was read from another block. It keeps its checksum, so damage stays detectable.

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use isochrone_ident::{Hlc, Kind, Slot, Version, WallMicros};
-use isochrone_replica::internal::oldest_write;
+use isochrone_replica::internal::{evicted_through, lacks_bytes, oldest_write};
 use isochrone_replica::{Live, Record, State, is_object_version};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -12,6 +12,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::block::{EntryHead, Location};
 use super::policies::CachePolicy;
 use super::usage::CacheUsage;
+use super::uses::Credits;
+use super::uses::UseReport;
 use crate::codec::{StoredRecord, encode_into};
 use crate::eventual::cached_read::touch;
 use crate::eventual::memory::{BorrowedName, CopyArena, CopyHandle, reserve_one};
@@ -21,7 +23,9 @@ const TAGS_AT_ONCE: usize = 32;
 /// With more entries, a binary search is faster than a scan of the tags, so they are kept sorted.
 const TAG_SCAN_MAX: usize = 4096;
 /// An entry's memory beyond what its copy counts: the rest of its state, its tickets and its ghost.
-const STATE_BYTES: u64 = 8;
+const STATE_BYTES: u64 = 12;
+/// A slot remembers this many uses of keys that have not arrived.
+const EARLY_USES_MAX: usize = 512;
 /// What a cache file holds for an entry beyond its key and the record's payload, and the part of that which is in the head.
 const STORED_BYTES: usize = 64;
 const HEAD_BYTES: usize = 48;
@@ -50,9 +54,9 @@ impl EntryFlags {
     pub(super) const TRACKED: Self = Self(1 << 6);
     /// The entry has been read, so the memory tier may have a copy.
     pub(super) const READ: Self = Self(1 << 7);
-    /// Garbage collection must see the entry, whatever its deadline.
-    pub(super) const COLLECTABLE: Self = Self(1 << 8);
-    /// The record is a tombstone, or a Redis object without contents.
+    /// The entry's turn has come, and another replica is expected to evict it.
+    pub(super) const CONDEMNED: Self = Self(1 << 8);
+    /// The record is a tombstone, an eviction, or a Redis object without contents.
     pub(super) const DELETED: Self = Self(1 << 9);
     /// A commit wrote the dirty record, so it is flushed and synced before the next WAL frame.
     pub(super) const COMMITTED: Self = Self(1 << 10);
@@ -62,6 +66,10 @@ impl EntryFlags {
     pub(super) const PINNED: Self = Self(1 << 12);
     /// The record is known to be a value without a content type. Cache files do not say so, and a start leaves it unset.
     pub(super) const UNTYPED: Self = Self(1 << 13);
+    /// The record is a string without its bytes (C8).
+    pub(super) const REMOTE: Self = Self(1 << 14);
+    /// The dirty record is an eviction.
+    pub(super) const EVICTED: Self = Self(1 << 15);
 
     pub(super) const fn has(self, flag: Self) -> bool {
         self.0 & flag.0 != 0
@@ -79,38 +87,37 @@ impl EntryFlags {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct EntryState {
     /// The bytes that count against the budget.
-    cost: u32,
+    pub(super) cost: u32,
+    /// The record's hash for digests, or 0 until one needs it.
+    pub(super) hash: u32,
     /// The Unix second in which the entry expires, or [`NEVER`].
     pub(super) deadline: u32,
     pub(super) flags: EntryFlags,
     /// Uses that the eviction policy has not consumed yet.
-    pub(super) credits: u8,
+    pub(super) credits: Credits,
     /// Distinguishes entries with the same tag.
     stamp: u8,
 }
 
 impl EntryState {
-    /// The maximum number of passes of the eviction policy that an entry survives without a use.
-    pub(super) const CREDITS_MAX: u8 = 3;
-
-    pub(super) fn add_credits(&mut self, uses: u8) {
-        self.credits = Self::CREDITS_MAX.min(self.credits + uses);
+    pub(super) const fn is_live(&self) -> bool {
+        !self.flags.has(EntryFlags::DELETED) && !self.flags.has(EntryFlags::DAMAGED)
     }
 
     pub(super) fn set_type(&mut self, record: &Record) {
         self.flags.set(EntryFlags::UNTYPED, matches!(record.state, State::Live(Live { content_type: None, .. })));
     }
 
-    fn describe(&mut self, kind: u8, is_live: bool, expires_at: Option<WallMicros>, cost: usize) {
+    fn describe(&mut self, is_live: bool, expires_at: Option<WallMicros>, cost: usize) {
         // A Redis object without contents expires at 0. Like a tombstone, it is needed until it is settled.
         let is_deleted = !is_live || expires_at == Some(WallMicros(0));
-        self.flags.set(EntryFlags::COLLECTABLE, is_deleted || kind != Kind::Value.number());
+        self.hash = 0;
         self.flags.set(EntryFlags::DELETED, is_deleted);
         self.flags.set(EntryFlags::DAMAGED, false);
         self.deadline = if is_deleted { NEVER } else { expires_at.map_or(NEVER, second_of) };
         self.cost = u32::try_from(cost).unwrap_or(u32::MAX);
         if is_deleted {
-            self.credits = 0;
+            self.credits = Credits::default();
         }
     }
 }
@@ -169,6 +176,8 @@ pub(super) struct SlotEntries {
     key_space: Option<u64>,
     usage: CacheUsage,
     next_stamp: u8,
+    /// The tags of missing keys that another daemon has used. A report can overtake the key.
+    early_uses: Vec<(u16, Credits)>,
 }
 
 impl SlotEntries {
@@ -338,8 +347,52 @@ impl SlotEntries {
         &self.states
     }
 
+    pub(super) fn tags(&self) -> &[u16] {
+        &self.tags
+    }
+
+    pub(super) fn is_value_at(&self, position: usize) -> bool {
+        self.name_at(position).kind == Kind::Value.number()
+    }
+
     pub(super) fn cost_of(&self, positions: Range<usize>) -> u64 {
-        self.states[positions].iter().map(|state| u64::from(state.cost)).sum()
+        self.states[positions].iter().filter(|state| state.is_live()).map(|state| u64::from(state.cost)).sum()
+    }
+
+    pub(super) fn record_use(&mut self, tag: u16, report: UseReport) {
+        let mut is_found = false;
+        for (state, _) in self.states.iter_mut().zip(&self.tags).filter(|(state, held)| **held == tag && state.is_live()) {
+            state.credits.add_shared(report);
+            is_found = true;
+        }
+        if !is_found {
+            let mut credits = self.take_early_use(tag).unwrap_or_default();
+            credits.add_shared(report);
+            if self.early_uses.len() >= EARLY_USES_MAX {
+                self.early_uses.remove(0);
+            }
+            self.early_uses.push((tag, credits));
+        }
+    }
+
+    fn take_early_use(&mut self, tag: u16) -> Option<Credits> {
+        let index = self.early_uses.iter().position(|(early, _)| *early == tag)?;
+        Some(self.early_uses.remove(index).1)
+    }
+
+    /// Credits an entry with a use that was reported before it was written.
+    pub(super) fn claim_early_use(&mut self, position: usize) {
+        if let Some(early) = self.take_early_use(self.tags[position]) {
+            self.states[position].credits.add_shared(UseReport::Credits(early.shared()));
+        }
+    }
+
+    pub(super) fn set_condemned(&mut self, position: usize, is_condemned: bool) {
+        let state = &mut self.states[position];
+        if state.flags.set(EntryFlags::CONDEMNED, is_condemned) != is_condemned && !state.flags.has(EntryFlags::DELETED) {
+            let apply = if is_condemned { u64::wrapping_add } else { u64::wrapping_sub };
+            self.usage.condemned_cost = apply(self.usage.condemned_cost, state.cost.into());
+        }
     }
 
     pub(super) fn state_mut(&mut self, position: usize) -> &mut EntryState {
@@ -356,10 +409,12 @@ impl SlotEntries {
         let position = self.put_copy(held, name, record)?;
         let state = &mut self.states[position];
         let is_live = !matches!(record.state, State::Tombstone);
-        state.describe(name.kind, is_live, record.expires_at(), name.key.len() + record.bytes() + STORED_BYTES);
+        state.describe(is_live, record.expires_at(), name.key.len() + record.bytes() + STORED_BYTES);
         state.set_type(record);
+        state.flags.set(EntryFlags::EVICTED, evicted_through(record).is_some());
         state.flags.set(EntryFlags::FLUSHED, false);
         state.flags.set(EntryFlags::IDLE, false);
+        self.set_remote(position, lacks_bytes(record));
         self.count(position, u64::wrapping_add);
         Some(position)
     }
@@ -370,10 +425,27 @@ impl SlotEntries {
         let position = self.put_copy(held, name, &placeholder(flushed))?;
         self.replace_outdated(position, None);
         let state = &mut self.states[position];
-        state.describe(name.kind, head.is_live, head.expires_at, name.key.len() + location.length as usize + HEAD_BYTES);
+        state.describe(head.is_live, head.expires_at, name.key.len() + location.length as usize + HEAD_BYTES);
         state.flags.set(EntryFlags::FLUSHED, true);
+        self.set_remote(position, head.lacks_bytes());
         self.count(position, u64::wrapping_add);
         Some(position)
+    }
+
+    /// An entry that gets its bytes gives up its tickets, because it must change queues.
+    fn set_remote(&mut self, position: usize, is_remote: bool) {
+        if !self.states[position].flags.set(EntryFlags::REMOTE, is_remote) || is_remote {
+            return;
+        }
+        let stamp = self.unused_stamp(self.tags[position]);
+        if let Some(index) = self.outdated_index(position) {
+            self.outdated[index].entry.1 = stamp;
+        }
+        let state = &mut self.states[position];
+        state.stamp = stamp;
+        for flag in [EntryFlags::TRACKED, EntryFlags::CONDEMNED, EntryFlags::QUEUED, EntryFlags::COMMITTED] {
+            state.flags.set(flag, false);
+        }
     }
 
     /// The caller counts the entry once it has updated its state.
@@ -445,8 +517,19 @@ impl SlotEntries {
         let state = &self.states[position];
         let usage = &mut self.usage;
         usage.keys = apply(usage.keys, 1);
-        usage.cost = apply(usage.cost, state.cost.into());
         let memory_bytes = self.arena.get(self.copies[position]).bytes() as u64 + STATE_BYTES;
+        if state.flags.has(EntryFlags::DELETED) {
+            usage.tombstones = apply(usage.tombstones, 1);
+            usage.tombstone_bytes = apply(usage.tombstone_bytes, memory_bytes);
+            return;
+        }
+        usage.cost = apply(usage.cost, state.cost.into());
+        if state.flags.has(EntryFlags::CONDEMNED) {
+            usage.condemned_cost = apply(usage.condemned_cost, state.cost.into());
+        }
+        if state.flags.has(EntryFlags::REMOTE) {
+            usage.remote_cost = apply(usage.remote_cost, state.cost.into());
+        }
         let is_flushed = state.flags.has(EntryFlags::FLUSHED);
         let is_memory_only = state.flags.has(EntryFlags::MEMORY_ONLY);
         let memory = match (is_flushed, is_memory_only) {

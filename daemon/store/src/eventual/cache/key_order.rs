@@ -142,7 +142,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::eventual::losses::SlotLosses;
+    use crate::eventual::cache::DirectWrite;
     use crate::eventual::memory::MemoryTier;
     use crate::eventual::meters::EventualMeters;
     use crate::{Driver, StoreOptions};
@@ -171,7 +171,7 @@ mod tests {
             steps in prop::collection::vec((0..2_usize, prop::collection::vec(0..3_u8, 1..4), step()), 0..150),
         ) {
             let options = StoreOptions::new(Driver::Thread, Arc::new(|| WallMicros(0)), Arc::new(|_| ()));
-            let cache = Cache::new(&options, MemoryTier::new(1 << 20, 1).into(), SlotLosses::new().into(), EventualMeters::new().into());
+            let cache = Cache::new(&options, MemoryTier::new(1 << 20, 1).into(), EventualMeters::new().into());
             let mut models = ["one", "other"].map(|name| (Namespace::new(name).expect("a name"), BTreeSet::new()));
             let record = Record::live(Version::default(), Live { value: "v".into(), content_type: None, expires_at: None });
             for (model, key, step) in steps {
@@ -180,7 +180,7 @@ mod tests {
                 match step {
                     Step::Put => {
                         cache.namespaces.record_entry(ns);
-                        cache.put(slot, name, &record, None, false);
+                        cache.put(DirectWrite { slot, name, record: &record, includes: None, is_unlogged: false }, None);
                         model.insert(listed);
                     }
                     Step::Remove => {

@@ -12,16 +12,18 @@
 //! This module has what readers and writers use. They insert and replace entries under the lock of their slot. Everything else is done by
 //! the committer's [`CacheKeeper`].
 //!
-//! A crash loses dirty entries as if they had been evicted. The key's older record is dead by then, except for writes within the last
-//! `sync_interval`.
+//! A crash loses dirty entries, which the daemon then fetches again (C10). The key's older record is dead by then, except for writes
+//! within the last `sync_interval`.
 //!
 //! Readers look in the memory tier first. Whatever changes an entry invalidates the memory tier under the slot's lock. So a reader that
 //! could have seen the new record never gets the previous one.
 
 mod block;
+mod digests;
 mod directory;
 mod entries;
 mod files;
+mod host;
 mod keeper;
 mod key_order;
 mod liveness;
@@ -29,26 +31,33 @@ mod namespaces;
 mod pending;
 mod policies;
 mod reads;
+pub(crate) mod spill;
 mod touch;
 mod usage;
+mod uses;
 
 use std::borrow::Cow;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use isochrone_ident::{Namespace, SLOTS, Slot, Version, lock};
-use isochrone_replica::{Live, Record, State, supersedes};
+use isochrone_replica::internal::{evicted_through, evicts_edits, replaces};
+use isochrone_replica::{Live, Record, State, is_object_version};
 
-use super::losses::SlotLosses;
+use super::layers::RowLayers;
+use super::losses::CacheLosses;
 use super::memory::{BorrowedName, MemoryTier, PACKED_BYTES_MAX};
 use super::meters::EventualMeters;
 use crate::StoreOptions;
 pub(crate) use block::EntryHead;
+pub use digests::CacheCut;
 pub use directory::cache_directory;
 use entries::{EntryFlags, SlotEntries, Ticket};
 use files::FileHandles;
+pub use host::{CacheHost, ClusterConditions, EvictionForm, KeyRole};
 pub(crate) use keeper::{CacheKeeper, Evictions, StagedChange, StagedChanges};
 use key_order::ListingCursors;
 use namespaces::CacheNamespaces;
@@ -58,7 +67,9 @@ pub(crate) use pending::{ClaimedValue, ClaimedWrite, PendingFacts, PendingWrite}
 use policies::CachePolicies;
 pub use policies::CachePolicy;
 pub(crate) use reads::{CachedRecord, SweepFilter};
+use spill::SpillMarks;
 use usage::{CacheUsage, UsageTotals};
+pub use uses::{CachedKey, KeyTag, UseReport};
 
 /// The maximum number of pending writes. Above it, writers must commit normally.
 const PENDING_MAX: usize = 1 << 16;
@@ -75,7 +86,13 @@ pub(crate) struct Cache {
     /// The next commit applies a change to the existing entries.
     pub(crate) policies: ArcSwap<CachePolicies>,
     memory: Arc<MemoryTier>,
-    losses: Arc<SlotLosses>,
+    pub(crate) losses: CacheLosses,
+    pub(crate) spill: SpillMarks,
+    pub(crate) host: OnceLock<Box<dyn CacheHost>>,
+    /// The entries that were evicted before their deadline, here or by another replica.
+    pub(crate) evictions: Mutex<BTreeMap<Namespace, u64>>,
+    /// The number of keys that have entered the eviction queues.
+    pub(crate) admitted: AtomicU64,
     meters: Arc<EventualMeters>,
     budget_bytes: u64,
     memory_bytes_max: u64,
@@ -98,7 +115,7 @@ impl Cache {
         }
     }
 
-    pub(crate) fn new(options: &StoreOptions, memory: Arc<MemoryTier>, losses: Arc<SlotLosses>, meters: Arc<EventualMeters>) -> Self {
+    pub(crate) fn new(options: &StoreOptions, memory: Arc<MemoryTier>, meters: Arc<EventualMeters>) -> Self {
         Self {
             slots: (0..SLOTS).map(|_| Mutex::default()).collect(),
             usage: UsageTotals::default(),
@@ -109,7 +126,11 @@ impl Cache {
             pending: PendingQueue::default(),
             policies: ArcSwap::default(),
             memory,
-            losses,
+            losses: CacheLosses::default(),
+            spill: SpillMarks::default(),
+            host: OnceLock::new(),
+            evictions: Mutex::default(),
+            admitted: AtomicU64::new(0),
             meters,
             budget_bytes: options.evictable_bytes_max,
             memory_bytes_max: options.tier_bytes_max(),
@@ -163,7 +184,8 @@ impl Cache {
     }
 
     fn dirty_bytes_max(&self, usage: &CacheUsage) -> u64 {
-        self.memory_bytes_max.saturating_sub(usage.resident_bytes() + self.memory.withheld()) / 100 * self.write_back_percent
+        self.memory_bytes_max.saturating_sub(usage.resident_bytes() + usage.tombstone_bytes + self.memory.withheld()) / 100
+            * self.write_back_percent
     }
 
     /// Whether entries must be flushed to admit new ones.
@@ -200,7 +222,32 @@ impl Cache {
     pub(crate) fn is_full_for(&self, ns: &Namespace) -> bool {
         self.usage().pinned_cost > 0
             && (self.pinned_fullness() >= 1.0 || self.is_disk_full.load(Ordering::Relaxed))
-            && self.policies.load().of(ns.as_str().as_bytes()).evicts_only_expiring
+            && self.evicts_only_expiring(ns)
+    }
+
+    /// Whether the last tenth of the budgets has space for more pinned entries.
+    pub(crate) fn has_pinned_reserve(&self) -> bool {
+        self.host.get().is_some() && self.pinned_fullness() < 10.0 / 9.0 && !self.is_disk_full.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn evicts_only_expiring(&self, ns: &Namespace) -> bool {
+        self.policies.load().of(ns.as_str().as_bytes()).evicts_only_expiring
+    }
+
+    fn count_eviction(&self, ns: &Namespace) {
+        self.meters.evicted.add(1);
+        *lock(&self.evictions).entry(ns.clone()).or_default() += 1;
+    }
+
+    /// Counts another replica's eviction, if `record` is one that replaces the entry at `held`.
+    fn count_if_eviction(&self, entries: &SlotEntries, held: Option<usize>, record: &Record) {
+        if let Some(position) = held
+            && evicted_through(record).is_some()
+            && entries.states()[position].is_live()
+            && let Some(ns) = entries.name_at(position).namespace()
+        {
+            self.count_eviction(&ns);
+        }
     }
 
     /// Whether a direct write of this size is accepted.
@@ -213,23 +260,37 @@ impl Cache {
             && self.pending.len() < PENDING_MAX
     }
 
-    /// Merges a value into the cached one. It is readable immediately. `includes` is a version that the value is known to include. The
-    /// caller then queues a [`PendingWrite`].
-    pub(crate) fn put(&self, slot: Slot, name: BorrowedName<'_>, record: &Record, includes: Option<Version>, is_unlogged: bool) {
-        let has_grown = self.edit(slot, |entries| {
+    /// Merges a value into the cached one. It is readable immediately. The caller then queues a [`PendingWrite`].
+    ///
+    /// Returns `false`, having done nothing, if it needs `layers` to look for a spilled record. They must be locked before the slot.
+    pub(crate) fn put(&self, write: DirectWrite<'_>, layers: Option<&RowLayers>) -> bool {
+        let DirectWrite { slot, name, record, includes, is_unlogged } = write;
+        let mut has_grown = false;
+        let is_done = self.edit(slot, |entries| {
             let held = entries.position_of(name);
-            let Some(record) = self.merge_with_held(slot, entries, held, record, includes) else { return false };
+            let may_be_spilled = |hlc| !replaces(record, Version { hlc, ..record.version });
+            let merged = if held.is_none() && self.spill.spilled_through().is_some_and(may_be_spilled) {
+                let Some(layers) = layers else { return false };
+                let spilled = spill::find(layers.view(None), slot, name).inspect_err(|_| self.losses.record());
+                Some(MergedWrite::of(spilled.ok().flatten().as_ref(), record))
+            } else {
+                self.merge_with_held(slot, entries, held, record, includes)
+            };
+            let Some(MergedWrite { record, has_evicted_edits }) = merged else { return true };
             let before = entries.usage().memory_bytes();
             self.memory.invalidate(name);
-            let Some(position) = entries.put_dirty(held, name, &record) else { return false };
+            self.count_if_eviction(entries, held, &record);
+            let Some(position) = entries.put_dirty(held, name, &record) else { return true };
             let state = entries.state_mut(position);
             state.flags.set(EntryFlags::NEW, true);
-            state.flags.set(EntryFlags::UNLOGGED, is_unlogged || state.flags.has(EntryFlags::UNLOGGED));
-            entries.usage().memory_bytes() > before
+            state.flags.set(EntryFlags::UNLOGGED, is_unlogged || has_evicted_edits || state.flags.has(EntryFlags::UNLOGGED));
+            has_grown = entries.usage().memory_bytes() > before;
+            true
         });
         if has_grown {
             self.borrow_memory();
         }
+        is_done
     }
 
     /// Returns what to store for a write of `record`, or `None` if the entry at `held` includes it.
@@ -240,20 +301,45 @@ impl Cache {
         held: Option<usize>,
         record: &'r Record,
         includes: Option<Version>,
-    ) -> Option<Cow<'r, Record>> {
+    ) -> Option<MergedWrite<'r>> {
         let Some(position) = held.filter(|position| !entries.has(*position, EntryFlags::DAMAGED)) else {
-            return Some(with_own_bytes(record));
+            return Some(MergedWrite::of(None, record));
         };
         let version = entries.version_at(position);
-        if supersedes(version, record.version) {
+        if version >= record.version && !is_object_version(version) {
             return None;
         }
-        if includes == Some(version) || supersedes(record.version, version) {
-            return Some(with_own_bytes(record));
+        if includes == Some(version) || replaces(record, version) {
+            return Some(MergedWrite::of(None, record));
         }
-        // A Redis object may lack older writes (R1).
+        // A Redis object may lack older writes (R1), or the bytes of its string.
         let held = self.read_at(slot, entries, position).and_then(CachedRecord::into_record);
-        Some(held.and_then(|held| held.merge(record.clone()).ok()).map_or_else(|| with_own_bytes(record), Cow::Owned))
+        Some(MergedWrite::of(held.as_ref(), record)).filter(|merged| Some(&*merged.record) != held.as_ref())
+    }
+}
+
+/// A value that bypasses the committer.
+#[derive(Clone, Copy)]
+pub(crate) struct DirectWrite<'a> {
+    pub(crate) slot: Slot,
+    pub(crate) name: BorrowedName<'a>,
+    pub(crate) record: &'a Record,
+    /// A version that the record is known to include.
+    pub(crate) includes: Option<Version>,
+    pub(crate) is_unlogged: bool,
+}
+
+struct MergedWrite<'r> {
+    record: Cow<'r, Record>,
+    /// If so, it is logged even if a peer sent the write (C2).
+    has_evicted_edits: bool,
+}
+
+impl<'r> MergedWrite<'r> {
+    fn of(held: Option<&Record>, record: &'r Record) -> Self {
+        let merged = held.and_then(|held| held.clone().merge(record.clone()).ok());
+        let has_evicted_edits = held.is_some_and(|held| evicts_edits(held, record) && merged.as_ref() != Some(held));
+        Self { record: merged.map_or_else(|| with_own_bytes(record), Cow::Owned), has_evicted_edits }
     }
 }
 

@@ -11,10 +11,11 @@ use crate::eventual::job::CommitListener;
 use crate::eventual::memory::BorrowedName;
 use crate::eventual::write_set::FactKey;
 
-/// A direct write that awaits registration.
+/// A direct write or an eviction that awaits registration.
 pub(crate) struct PendingWrite {
     pub(crate) slot: Slot,
     pub(crate) ns: Namespace,
+    pub(crate) kind: Kind,
     pub(crate) key: Key,
     /// Notified once a commit has registered the write.
     pub(crate) ended: CommitListener,
@@ -24,7 +25,7 @@ pub(crate) struct PendingWrite {
 
 impl PendingWrite {
     pub(crate) fn name(&self) -> BorrowedName<'_> {
-        BorrowedName::new(&self.ns, Kind::Value, self.key.as_bytes())
+        BorrowedName::new(&self.ns, self.kind, self.key.as_bytes())
     }
 }
 

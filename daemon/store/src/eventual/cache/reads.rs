@@ -48,18 +48,18 @@ pub(crate) struct SweepFilter<'a> {
 }
 
 impl Cache {
-    /// Reads the record at `position`. If its file does not return it, the entry becomes a loss (C1).
+    /// Reads the record at `position`. If its file does not return it, the entry becomes a loss (C10).
     pub(super) fn read_at(&self, slot: Slot, entries: &mut SlotEntries, position: usize) -> Option<CachedRecord> {
         let Some(flushed) = entries.flushed_at(position) else {
             return entries.copy_at(position).map(CachedRecord::Dirty);
         };
-        let FlushedEntry { head: EntryHead { version, .. }, location: at, .. } = flushed;
+        let at = flushed.location;
         match self.read_flushed(entries.name_at(position), &flushed) {
             Ok(record) => Some(record),
             Err(error) => {
                 tracing::debug!(file = %at.file, offset = at.offset, %error, "cannot read a cache entry; it is a miss");
                 self.meters.cache_damaged.increment(1);
-                self.losses.record(slot, version.hlc);
+                self.losses.record();
                 self.memory.invalidate(entries.name_at(position));
                 entries.state_mut(position).flags.set(EntryFlags::DAMAGED, true);
                 lock(&self.damaged).push(entries.ticket(slot, position));
@@ -103,7 +103,7 @@ impl Cache {
         entries.prefetch_tags();
         let position = entries.intact(name)?;
         let state = entries.state_mut(position);
-        state.add_credits(1);
+        state.credits.add_local(1);
         state.flags.set(EntryFlags::READ, true);
         let found = self.read_at(slot, &mut entries, position)?;
         if let CachedRecord::Dirty(record) = &found {
@@ -117,7 +117,7 @@ impl Cache {
         let mut entries = self.lock_if_used(slot)?;
         entries.prefetch_tags();
         let position = entries.position_of(name).filter(|position| !entries.has(*position, EntryFlags::FLUSHED))?;
-        entries.state_mut(position).add_credits(1);
+        entries.state_mut(position).credits.add_local(1);
         entries.copy_at(position)
     }
 
@@ -249,11 +249,11 @@ fn next_match(entries: &mut SlotEntries, start: usize, filter: Option<SweepFilte
     let now = second_of(filter.now);
     ranges.into_iter().filter(|range| range.end > start).find_map(|range| {
         let through = entries.name_at(range.start).namespace().map_or(Hlc::ZERO, |ns| (filter.all_through)(&ns));
+        let is_typed = !entries.is_value_at(range.start);
         let is_wanted = |position: &usize| {
             let state = &entries.states()[*position];
-            state.deadline <= now
-                || state.flags.has(EntryFlags::COLLECTABLE)
-                || through > Hlc::ZERO && entries.oldest_at(*position) <= through
+            // The keeper collects tombstones.
+            state.is_live() && (state.deadline <= now || is_typed || through > Hlc::ZERO && entries.oldest_at(*position) <= through)
         };
         (range.start.max(start)..range.end).filter(is_wanted).find(is_intact)
     })

@@ -18,33 +18,96 @@ pub(crate) struct CacheUsage {
     /// The parts of `cost` and of [`Self::resident_bytes`] that cannot be evicted.
     pub(crate) pinned_cost: u64,
     pub(crate) pinned_bytes: u64,
+    /// The part of `keys` that is tombstones.
+    pub(crate) tombstones: u64,
+    /// The memory of tombstones. They count against no budget, and are in none of the other sizes.
+    pub(crate) tombstone_bytes: u64,
+    /// The part of `cost` that other replicas are expected to evict.
+    pub(crate) condemned_cost: u64,
+    /// The part of `cost` that strings without their bytes take.
+    pub(crate) remote_cost: u64,
 }
 
 impl CacheUsage {
+    pub(crate) const fn live_keys(&self) -> u64 {
+        self.keys.saturating_sub(self.tombstones)
+    }
+
     /// The memory that only eviction frees.
     pub(crate) const fn resident_bytes(&self) -> u64 {
         self.index_bytes + self.memory_only_bytes
     }
 
     pub(crate) const fn memory_bytes(&self) -> u64 {
-        self.resident_bytes() + self.dirty_bytes
+        self.resident_bytes() + self.dirty_bytes + self.tombstone_bytes
     }
 
-    const fn fields(self) -> [u64; 8] {
-        let Self { keys, cost, unwritten_cost, index_bytes, dirty_bytes, memory_only_bytes, pinned_cost, pinned_bytes } = self;
-        [keys, cost, unwritten_cost, index_bytes, dirty_bytes, memory_only_bytes, pinned_cost, pinned_bytes]
+    const fn fields(self) -> [u64; 12] {
+        let Self {
+            keys,
+            cost,
+            unwritten_cost,
+            index_bytes,
+            dirty_bytes,
+            memory_only_bytes,
+            pinned_cost,
+            pinned_bytes,
+            tombstones,
+            tombstone_bytes,
+            condemned_cost,
+            remote_cost,
+        } = self;
+        [
+            keys,
+            cost,
+            unwritten_cost,
+            index_bytes,
+            dirty_bytes,
+            memory_only_bytes,
+            pinned_cost,
+            pinned_bytes,
+            tombstones,
+            tombstone_bytes,
+            condemned_cost,
+            remote_cost,
+        ]
     }
 }
 
 /// The sum of all slots' usage.
 #[derive(Default)]
-pub(super) struct UsageTotals([AtomicU64; 8]);
+pub(super) struct UsageTotals([AtomicU64; 12]);
 
 impl UsageTotals {
     pub(super) fn get(&self) -> CacheUsage {
-        let [keys, cost, unwritten_cost, index_bytes, dirty_bytes, memory_only_bytes, pinned_cost, pinned_bytes] =
-            self.0.each_ref().map(|total| total.load(Ordering::Relaxed));
-        CacheUsage { keys, cost, unwritten_cost, index_bytes, dirty_bytes, memory_only_bytes, pinned_cost, pinned_bytes }
+        let [
+            keys,
+            cost,
+            unwritten_cost,
+            index_bytes,
+            dirty_bytes,
+            memory_only_bytes,
+            pinned_cost,
+            pinned_bytes,
+            tombstones,
+            tombstone_bytes,
+            condemned_cost,
+            remote_cost,
+        ] = self.0.each_ref().map(|total| total.load(Ordering::Relaxed));
+        CacheUsage {
+            keys,
+            cost,
+            unwritten_cost,
+            index_bytes,
+            dirty_bytes,
+            memory_only_bytes,
+            pinned_cost,
+            pinned_bytes,
+            tombstones,
+            tombstone_bytes,
+            condemned_cost,
+            remote_cost,
+        }
     }
 
     /// Call this under the slot's lock, so that no total falls below zero.

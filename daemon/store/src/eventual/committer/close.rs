@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
 use super::{CommitBatch, EventualCommitter};
-use crate::eventual::losses::LOSSES;
+use crate::eventual::losses::{CLEAN_SHUTDOWN, CLEAN_SHUTDOWN_VALUE};
 
 impl EventualCommitter {
     /// Syncs outstanding writes, checkpoints so that the next start has nothing to replay, and closes the file.
@@ -17,7 +17,7 @@ impl EventualCommitter {
             self.commit(Vec::new(), true).await;
         }
         self.keeper.finish_close().await;
-        self.save_losses().await;
+        self.record_clean_shutdown().await;
         if self.failed.is_none()
             && let Err(error) = self.final_checkpoint().await
         {
@@ -38,31 +38,26 @@ impl EventualCommitter {
         let deadline = Instant::now() + self.options.write_back_deadline;
         let mut is_failing = self.refusal().is_some();
         cache.set_open(false);
-        while !is_failing && Instant::now() < deadline && (!cache.pending.is_empty() || self.keeper.has_dirty_entries()) {
+        self.keeper.queue_tombstones_for_flush();
+        while !is_failing
+            && Instant::now() < deadline
+            && (!cache.pending.is_empty() || self.keeper.has_unlogged_evictions() || self.keeper.has_dirty_entries())
+        {
             self.commit(Vec::new(), false).await;
             is_failing = self.failed.is_some() || self.full_until.is_some();
         }
     }
 
-    /// Stores the slots' losses, after the last eviction. Without them, the next start assumes a crash.
-    async fn save_losses(&mut self) {
-        if !self.shared.cache.pending.is_empty() {
+    /// Without this, the next start assumes a crash.
+    async fn record_clean_shutdown(&mut self) {
+        let cache = &self.shared.cache;
+        let is_logged = cache.pending.is_empty() && !self.keeper.has_unlogged_evictions();
+        if !is_logged || cache.host.get().is_none() || cache.losses.unrecovered().is_some() || self.refusal().is_some() {
             return;
         }
-        while let Some(saved) = self.shared.losses.saved()
-            && self.refusal().is_none()
-        {
-            let row_bytes = self.state.ledger.evictable_bytes;
-            let is_evicting =
-                row_bytes > 0 && row_bytes + self.shared.cache.usage().cost > self.options.evictable_bytes_max && self.needs_cleanup;
-            let facts = if is_evicting { Vec::new() } else { vec![(LOSSES, Some(saved))] };
-            let batch = CommitBatch { jobs: Vec::new(), claimed: Vec::new(), facts };
-            if let Err(failure) = self.try_commit(&batch, true).await {
-                self.fail_batch(CommitBatch { facts: Vec::new(), ..batch }, failure);
-            }
-            if !is_evicting {
-                return;
-            }
+        let batch = CommitBatch { facts: vec![(CLEAN_SHUTDOWN, Some(CLEAN_SHUTDOWN_VALUE.into()))], ..CommitBatch::default() };
+        if let Err(failure) = self.try_commit(&batch, true).await {
+            self.fail_batch(CommitBatch::default(), failure);
         }
     }
 

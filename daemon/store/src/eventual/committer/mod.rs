@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use isochrone_ident::{WallMicros, lock};
+use isochrone_ident::WallMicros;
 use isochrone_replica::Sequence;
 use tokio::select;
 use tokio::sync::{mpsc, oneshot};
@@ -30,7 +30,7 @@ use super::layers::RowLayer;
 use super::memory::BorrowedName;
 use super::shared::EventualShared;
 use super::tables::{EventualSums, RowTable, write_sums};
-use super::work::{AllowedFormats, CommitChanges, CommitWork, CommitterState};
+use super::work::{AllowedFormats, CommitChanges, CommitWork, CommitterState, RecordToSpill};
 use super::write_set::{Changed, Committed, Outcome};
 use crate::disk::{DiskHealth, is_full};
 use crate::log::checkpoint::{CheckpointRunner, StorageFailure};
@@ -49,11 +49,13 @@ const BACKPRESSURE_DELAY_MAX: Duration = Duration::from_millis(100);
 const REGISTER_DELAY: Duration = Duration::from_millis(1);
 
 /// The work of one group commit.
+#[derive(Default)]
 struct CommitBatch {
     jobs: Vec<CommitJob>,
     /// The direct writes that this commit registers.
     claimed: Vec<ClaimedWrite>,
     facts: PendingFacts,
+    to_spill: Vec<RecordToSpill>,
 }
 
 /// What a commit reads once, so that it has the same effect if it is applied again.
@@ -286,7 +288,7 @@ impl EventualCommitter {
                 claimed.iter_mut().filter_map(|claimed| claimed.value.as_mut()).for_each(|value| value.is_unlogged = false);
             }
         }
-        let batch = CommitBatch { jobs, claimed, facts };
+        let batch = CommitBatch { jobs, claimed, facts, to_spill: self.keeper.take_records_to_spill() };
         match self.try_commit(&batch, sync).await {
             Ok((results, last_registered)) => {
                 self.notify_direct_writers(batch.claimed, last_registered);
@@ -323,11 +325,15 @@ impl EventualCommitter {
     }
 
     fn report_evictions(&mut self) {
-        let Evictions { expired, others } = self.keeper.take_evictions();
+        let Evictions { expired, others, without_bytes } = self.keeper.take_evictions();
         self.notify_observer(&expired);
         self.notify_observer(&others);
-        for run in others.chunk_by(|one, next| one.ns == next.ns) {
-            *lock(&self.shared.evictions).entry(run[0].ns.clone()).or_default() += run.len() as u64;
+        if let Some(host) = self.shared.cache.host.get() {
+            host.evicted_silently(&others);
+            host.dropped_bytes(&without_bytes);
+        }
+        if self.keeper.has_unlogged_evictions() {
+            self.register_at.get_or_insert_with(|| Instant::now() + REGISTER_DELAY);
         }
         if !expired.is_empty()
             && let Some((_, observer)) = self.shared.expiry_observer.get()
@@ -402,8 +408,9 @@ impl EventualCommitter {
         work.limit_disk_bytes(inputs.disk_bytes);
         work.set_facts(&batch.facts);
         let last_registered = batch.claimed.iter().filter_map(|claimed| work.register(&claimed.pending, claimed.value?)).max();
+        let is_spilling = work.spill(&batch.to_spill, self.keeper.spilled_bytes_max())?;
         let results = batch.jobs.iter().map(|job| job.apply(&mut work, &self.shared)).collect::<Result<_, _>>()?;
-        let needs_cleanup = work.clean_up(inputs.trim_through, inputs.now, &self.shared.losses)?;
+        let needs_cleanup = work.clean_up(inputs.trim_through, inputs.now)? || is_spilling;
         if inputs.should_migrate {
             work.migrate()?;
         }
@@ -627,7 +634,8 @@ impl EventualCommitter {
 
     /// Fails every job in the batch. Dirty values stay in memory.
     fn fail_batch(&mut self, batch: CommitBatch, failure: StorageFailure) {
-        let CommitBatch { jobs, claimed, facts } = batch;
+        let CommitBatch { jobs, claimed, facts, to_spill } = batch;
+        self.keeper.retry_spill(to_spill);
         let error = self.record_failure(failure);
         if matches!(error, WriteError::Full(_)) {
             self.shared.meters.refused_full.add(jobs.len() as u64);

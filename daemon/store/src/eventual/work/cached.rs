@@ -2,13 +2,12 @@
 
 use std::ops::Bound::{Excluded, Unbounded};
 
-use isochrone_ident::Kind;
 use isochrone_replica::{Record, Sequence};
 
 use super::rows::HeldRecord;
 use super::{CLEANUP_ROWS_MAX, CommitWork};
 use crate::codec::{StoredOperation, StoredRecord, parse_record_row, slot_of_row};
-use crate::eventual::cache::{CachedRecord, ClaimedValue, PendingWrite, StagedChange};
+use crate::eventual::cache::{CachedRecord, ClaimedValue, PendingWrite, StagedChange, spill};
 use crate::eventual::memory::BorrowedName;
 use crate::eventual::tables::RowTable;
 use crate::eventual::write_set::{Before, Changed};
@@ -19,9 +18,9 @@ const MIGRATED_BYTES_MAX: usize = 4 << 20;
 impl CommitWork<'_> {
     /// Registers a direct write. Returns its position in the operation log, if it is logged.
     pub(crate) fn register(&mut self, pending: &PendingWrite, value: ClaimedValue) -> Option<Sequence> {
-        let PendingWrite { slot, ns, key, .. } = pending;
+        let PendingWrite { slot, ns, kind, key, .. } = pending;
         let ClaimedValue { version, is_unlogged } = value;
-        let kind = Kind::Value;
+        let kind = *kind;
         self.registered.push(Changed { slot: *slot, ns: ns.clone(), kind, key: key.clone(), version, live: true, removed: false });
         let operation = StoredOperation { slot: *slot, ns: ns.as_str(), key: key.as_bytes(), version, kind, delta: None, request: None };
         is_unlogged.then(|| self.append(&operation))
@@ -35,6 +34,15 @@ impl CommitWork<'_> {
             None => return None,
         };
         Some(HeldRecord::cached(before))
+    }
+
+    /// Returns the spilled record for `self.row`.
+    pub(super) fn held_spilled(&self) -> Result<Option<HeldRecord>, redb::Error> {
+        let (Some(_), Ok(slot), Some(name)) = (self.cache.spill.spilled_through(), slot_of_row(&self.row), BorrowedName::of_row(&self.row))
+        else {
+            return Ok(None);
+        };
+        Ok(spill::find(self.view(), slot, name)?.map(HeldRecord::spilled))
     }
 
     /// Returns the cache's record for `self.row`.

@@ -7,8 +7,8 @@ use isochrone_ident::{Key, Kind, Namespace, Slot, Version, WallMicros};
 use isochrone_replica::{Record, Sequence};
 
 use super::{CLEANUP_ROWS_MAX, CommitWork};
-use crate::codec::{parse_record_row, record_row, slot_of_row, slot_range};
-use crate::eventual::losses::SlotLosses;
+use crate::codec::{parse_record_row, record_row, slot_range};
+
 use crate::eventual::tables::{RowTable, log_cost, number_of};
 use crate::eventual::write_set::{Changed, Placed, Write};
 
@@ -25,7 +25,7 @@ impl CommitWork<'_> {
         Ok(true)
     }
 
-    /// Replaces a record if it is still `expected` (C2, C7). Returns whether it did.
+    /// Replaces a record if it is still `expected` (C7). Returns whether it did.
     pub(crate) fn replace(&mut self, placed: &Placed, expected: &Record) -> Result<bool, redb::Error> {
         self.set_row(placed);
         let Write::Merge(record) = &placed.write else { return Ok(false) };
@@ -72,15 +72,15 @@ impl CommitWork<'_> {
 
     /// Evicts the oldest evictable rows while their budget is exceeded (E11), trims the operation log, and drops expired or excess
     /// responses. Each step is bounded. Returns whether work remains.
-    pub(crate) fn clean_up(&mut self, trim_through: Sequence, now: WallMicros, losses: &SlotLosses) -> Result<bool, redb::Error> {
-        let evicting = self.evict(losses)?;
+    pub(crate) fn clean_up(&mut self, trim_through: Sequence, now: WallMicros) -> Result<bool, redb::Error> {
+        let evicting = self.evict()?;
         let trimming = self.trim(trim_through)?;
         let expiring = self.expire_responses(now)?;
         Ok(evicting || trimming || expiring)
     }
 
     /// The tables have evictable rows only until they are migrated. They are evicted before any entry of the cache.
-    fn evict(&mut self, losses: &SlotLosses) -> Result<bool, redb::Error> {
+    fn evict(&mut self) -> Result<bool, redb::Error> {
         for _ in 0..CLEANUP_ROWS_MAX {
             if self.ledger.evictable_keys == 0 || self.ledger.evictable_bytes + self.cache.usage().cost <= self.options.evictable_bytes_max
             {
@@ -97,10 +97,7 @@ impl CommitWork<'_> {
             self.batch.remove(RowTable::Evictable, &insertion.to_be_bytes());
             self.fronts.evictable = insertion + 1;
             self.row = row;
-            if let Some(held) = self.held()?.filter(|held| held.insertion == Some(insertion)) {
-                if let Ok(slot) = slot_of_row(&self.row) {
-                    losses.record(slot, held.version().unwrap_or_default().hlc);
-                }
+            if self.held()?.is_some_and(|held| held.insertion == Some(insertion)) {
                 self.remove_row()?;
                 self.meters.evicted.add(1);
             }

@@ -6,9 +6,13 @@ mod cleanup;
 mod plan;
 mod responses;
 mod rows;
+mod spilled;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub(crate) use self::spilled::RecordToSpill;
+use self::spilled::SpillProgress;
+use super::cache::spill::SpillTotals;
 use super::cache::{Cache, PendingFacts, StagedChanges};
 use super::digests::{BucketDifference, DigestCounting};
 use super::layers::{RowLayer, RowLayers, RowView};
@@ -92,6 +96,7 @@ pub(crate) struct TableFronts {
     expiry: Vec<u8>,
     /// The last row that the migration has examined, or `None` once it is complete.
     migrated: Option<Vec<u8>>,
+    spill: SpillProgress,
 }
 
 /// The committer's state between commits.
@@ -106,7 +111,8 @@ impl CommitterState {
     /// Loads the state as of the last commit.
     pub(crate) fn read(layers: &RowLayers) -> Result<Result<Self, CorruptBytes>, redb::Error> {
         let (ledger, slots) = (EventualLedger::read(layers)?, SlotLedger::read(layers)?);
-        let fronts = TableFronts { migrated: Some(Vec::new()), ..TableFronts::default() };
+        let mut fronts = TableFronts { migrated: Some(Vec::new()), ..TableFronts::default() };
+        fronts.spill.totals = SpillTotals::read(layers)?;
         Ok(ledger.and_then(|ledger| Ok(Self { ledger, fronts, slots: slots? })))
     }
 
@@ -210,7 +216,9 @@ impl<'t> CommitWork<'t> {
             }
             let has_deadline =
                 || matches!(&placed.write, Write::Merge(record) if record.expires_at().is_some()) || placed.write.sets_deadline();
-            if self.cache.is_full_for(&placed.ns) && !placed.write.frees() && !has_deadline() {
+            // A peer has accepted its write already, so that may use the rest of the budget.
+            let has_reserve = !set.log && self.cache.has_pinned_reserve();
+            if self.cache.is_full_for(&placed.ns) && !has_reserve && !placed.write.frees() && !has_deadline() {
                 return Ok(Err(self.full(
                     "keys without a TTL have filled `store.evictable_bytes`, `store.memory_bytes` or the disk (`evict = \"expiring\"`); \
                      delete some, give them a TTL, or raise that budget",

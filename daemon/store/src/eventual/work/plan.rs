@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use isochrone_ident::{Kind, Version};
-use isochrone_replica::internal::{ObjectChanges, extend_open_lives};
+use isochrone_replica::internal::{ObjectChanges, evicts_edits, extend_open_lives, lacks_base, oldest_write, replaces};
 use isochrone_replica::{Applied, Causes, Change, ChangeRefused, Conflict, Delta, Record, Stamp, Typed, TypedLimits, Upkeep, supersedes};
 
 use super::CommitWork;
@@ -38,6 +38,8 @@ enum EntryVerdict<'s> {
 /// What the replicas need of a write.
 enum Replicated {
     State,
+    /// An eviction has taken edits, which is logged even if a peer sent the write (C2).
+    EvictedEdits,
     Delta(Delta),
     /// The write has also extended lives that its delta does not name.
     DeltaAndState(Delta),
@@ -88,7 +90,10 @@ impl CommitWork<'_> {
         if let Some(earlier) = overlay.get(&self.row) {
             return Ok(decide(placed, Some(earlier)).map(|verdict| EntryPlan { held: None, follows: true, verdict }));
         }
-        let held = self.inspect_row(|version| decide_by_version(placed, version).is_none())?;
+        let mut held = self.inspect_row(|version| decide_by_version(placed, version).is_none())?;
+        if held.is_none() && placed.evictable {
+            held = self.held_spilled()?;
+        }
         let verdict = match held.as_ref().and_then(|held| decide_by_version(placed, held.version()?)) {
             Some(verdict) => Ok(verdict),
             None => decide(placed, held.as_ref().and_then(|held| held.record.as_ref())),
@@ -105,8 +110,13 @@ impl CommitWork<'_> {
         let kept = Outcome { before, after, taken: false, gap: false, logged: None, state: None };
         match plan.verdict {
             EntryVerdict::Keep => {
-                if let Some(held) = &held {
-                    self.split_if_whole(placed, held);
+                match &held {
+                    // The daemon may have become a replica of a write that it had spilled.
+                    Some(held @ HeldRecord { is_spilled: true, record: Some(record), .. }) if oldest_write(record).is_some() => {
+                        self.put(placed, record, Some(held))
+                    }
+                    Some(held) => self.split_if_whole(placed, held),
+                    None => {}
                 }
                 Ok(kept)
             }
@@ -120,7 +130,7 @@ impl CommitWork<'_> {
                 self.report_if_corrupt(held.as_ref(), placed);
                 self.put(placed, &record, held.as_ref());
                 let delta = match &replicated {
-                    Replicated::State => None,
+                    Replicated::State | Replicated::EvictedEdits => None,
                     Replicated::Delta(delta) | Replicated::DeltaAndState(delta) => Some(encode(delta)),
                 };
                 let operation = StoredOperation {
@@ -132,7 +142,8 @@ impl CommitWork<'_> {
                     delta: delta.as_deref(),
                     request: set.answers.first().map(|kept| kept.key.as_bytes()),
                 };
-                let mut logged = set.log.then(|| self.append(&operation));
+                let is_logged = set.log || matches!(replicated, Replicated::EvictedEdits);
+                let mut logged = is_logged.then(|| self.append(&operation));
                 if set.log && matches!(replicated, Replicated::DeltaAndState(_)) {
                     logged = Some(self.append(&StoredOperation { delta: None, request: None, ..operation }));
                 }
@@ -158,7 +169,7 @@ fn decide_by_version(placed: &Placed, held: Version) -> Option<EntryVerdict<'_>>
     if placed.kind != Kind::Value || record.kind() != Kind::Value {
         return None;
     }
-    match (supersedes(record.version, held), supersedes(held, record.version)) {
+    match (supersedes(record.version, held) || replaces(record, held), supersedes(held, record.version)) {
         (true, false) => Some(EntryVerdict::put_unchanged(record)),
         (false, true) => Some(EntryVerdict::Keep),
         _ => None,
@@ -177,6 +188,7 @@ fn decide<'s>(placed: &'s Placed, held: Option<&Record>) -> Result<EntryVerdict<
                 None => EntryVerdict::Gap,
             }
         }
+        Write::Apply { delta, .. } if placed.evictable && lacks_base(held, delta) => EntryVerdict::Gap,
         Write::Apply { version, delta, causes } => apply(*version, delta, held).caused_by(held, causes.as_ref()),
         Write::Prune(upkeep) => prune(*upkeep, held).caused_by(held, None),
         Write::Change { change: asked, stamp, limits, causes } => {
@@ -189,9 +201,10 @@ fn decide<'s>(placed: &'s Placed, held: Option<&Record>) -> Result<EntryVerdict<
 
 /// Merges a record into the stored one (E4, E8).
 fn merge(record: Record, held: &Record) -> EntryVerdict<'static> {
+    let replicated = if evicts_edits(held, &record) { Replicated::EvictedEdits } else { Replicated::State };
     match held.clone().merge(record) {
         Ok(merged) if merged == *held => EntryVerdict::Keep,
-        Ok(merged) => EntryVerdict::put(merged),
+        Ok(merged) => EntryVerdict::Put { record: Cow::Owned(merged), replicated },
         Err(conflict) => EntryVerdict::Contradicts(conflict),
     }
 }

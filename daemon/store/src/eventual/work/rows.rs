@@ -26,6 +26,7 @@ pub(super) struct HeldRecord {
     pub(super) before: Option<Before>,
     /// Whether it is in the cache. If so, it has no part in the tables' totals and indices.
     is_cached: bool,
+    pub(super) is_spilled: bool,
     /// Set if it was asked for, or is split. `None` when it is corrupt.
     pub(super) record: Option<Record>,
     /// Set if it is split and intact.
@@ -37,6 +38,10 @@ pub(super) struct HeldRecord {
 impl HeldRecord {
     pub(super) fn cached(before: Before) -> Self {
         Self { before: Some(before), is_cached: true, ..Self::default() }
+    }
+
+    pub(super) fn spilled(record: Record) -> Self {
+        Self { before: Some(Before::of(&record)), record: Some(record), is_cached: true, is_spilled: true, ..Self::default() }
     }
 
     pub(super) fn version(&self) -> Option<Version> {

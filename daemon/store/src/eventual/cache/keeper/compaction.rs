@@ -75,7 +75,7 @@ impl CacheKeeper {
             Err(error) => {
                 // Their entries become misses when they are read.
                 let lost = self.files.retire(at);
-                self.cache.losses.record_unknown();
+                self.cache.losses.record();
                 tracing::warn!(file = %at.file, %error, lost, "cannot compact a cache file; its remaining entries are lost");
                 Ok(None)
             }

@@ -1,222 +1,248 @@
-//! Eviction (E11). Expired entries go first. The rest is S3-FIFO (Yang et al., "FIFO queues are all you need for cache eviction", SOSP
-//! 2023), over dirty and flushed entries alike.
+//! Eviction: when the next entry of the [queues](super::queues) goes, and what it leaves behind (C2, E11).
 //!
-//! ```text
-//!   new key ──> small queue (a tenth) ──used──> main queue: an entry with credits loses one and goes round again
-//!                     └─ not used ──> evicted, leaving a ghost; if the key is written again, it goes directly to the main queue
-//! ```
-//!
-//! Memory-only entries have queues of their own. They fill the memory long before the others fill the disk, and would push those out.
+//! All replicas have the same keys and hear of the same uses, so their queues are alike. Each starts a little below its budget, where it
+//! evicts only the keys that it decides for, and *condemns* the others. It evicts those too if they are still there when it is full.
 
-use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use isochrone_ident::{SLOTS, Slot, WallMicros};
-use xxhash_rust::xxh3::xxh3_64;
+use isochrone_ident::{Kind, Slot, Version, WallMicros};
+use isochrone_replica::internal::{REMOTE_BYTES_MIN, eviction, remote_string, without_bytes, without_contents};
+use isochrone_replica::{Record, is_object_version};
 
-use super::{CacheKeeper, purge, push};
+use super::CacheKeeper;
+use super::queues::Candidate;
 use crate::Changed;
-use crate::eventual::cache::Cache;
-use crate::eventual::cache::entries::{EntryFlags, EntryState, NEVER, SlotEntries, Ticket, second_of};
+use crate::eventual::cache::entries::{EntryFlags, SlotEntries, Ticket, second_of};
+use crate::eventual::cache::{ClaimedValue, ClaimedWrite, EvictionForm, KeyRole, PendingWrite};
 use crate::eventual::cached_read::PREFETCH_KEYS;
-use crate::eventual::memory::GhostNames;
+use crate::eventual::job::CommitListener;
 
-/// The small queue holds the number of entries divided by this.
-const SMALL_SHARE: usize = 10;
+/// The fullness at which a replica begins to evict.
+const EARLY_FULLNESS: f64 = 1.0 - 1.0 / 32.0;
+/// The fullness up to which a starting daemon waits.
+const STARTING_FULLNESS_MAX: f64 = 1.0 + 1.0 / 8.0;
 
-/// The keys that were evicted.
+/// What was evicted without a log entry.
 #[derive(Default)]
 pub(crate) struct Evictions {
     pub(crate) expired: Vec<Changed>,
     pub(crate) others: Vec<Changed>,
+    pub(crate) without_bytes: Vec<Changed>,
 }
 
-/// Why an entry is a candidate for eviction.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Candidate {
-    Expired,
-    Small,
-    Main,
-}
-
-/// The slots, bucketed by the second in which their first entry expires. Only a slot that is due is searched.
-struct ExpiryBuckets {
-    /// For each slot, a lower bound on its deadlines.
-    earliest: Box<[u32]>,
-    by_second: BTreeSet<(u32, Slot)>,
-    /// The expired entries of the slot that was searched last.
-    expired: Vec<Ticket>,
-}
-
-impl ExpiryBuckets {
-    fn record(&mut self, slot: Slot, deadline: u32) {
-        let earliest = &mut self.earliest[slot.index()];
-        if deadline < *earliest {
-            self.by_second.remove(&(*earliest, slot));
-            self.by_second.insert((deadline, slot));
-            *earliest = deadline;
-        }
-    }
-
-    fn pop_expired(&mut self, cache: &Cache, now: u32) -> Option<Ticket> {
-        while self.expired.is_empty() && self.by_second.first()?.0 < now {
-            let (_, slot) = self.by_second.pop_first()?;
-            self.earliest[slot.index()] = NEVER;
-            let entries = cache.lock(slot);
-            for (position, state) in entries.states().iter().enumerate() {
-                if state.deadline < now {
-                    self.expired.push(entries.ticket(slot, position));
-                }
-            }
-            let later = entries.states().iter().map(|state| state.deadline).filter(|deadline| *deadline >= now);
-            self.record(slot, later.min().unwrap_or(NEVER));
-        }
-        self.expired.pop()
-    }
-}
-
-#[derive(Default)]
-struct FifoQueues {
-    small: VecDeque<Ticket>,
-    main: VecDeque<Ticket>,
-}
-
-impl FifoQueues {
-    fn pop(&mut self) -> Option<(Ticket, Candidate)> {
-        if self.small.len() > (self.small.len() + self.main.len()) / SMALL_SHARE {
-            return Some((self.small.pop_front()?, Candidate::Small));
-        }
-        Some((self.main.pop_front()?, Candidate::Main))
-    }
-}
-
-pub(super) struct EvictionPolicy {
-    on_disk: FifoQueues,
-    memory_only: FifoQueues,
-    ghosts: GhostNames,
-    expiry: ExpiryBuckets,
-}
-
-impl EvictionPolicy {
-    pub(super) fn new() -> Self {
-        let expiry = ExpiryBuckets { earliest: vec![NEVER; SLOTS.into()].into(), by_second: BTreeSet::new(), expired: Vec::new() };
-        Self { on_disk: FifoQueues::default(), memory_only: FifoQueues::default(), ghosts: GhostNames::default(), expiry }
-    }
-
-    const fn queues_for(&mut self, flags: EntryFlags) -> &mut FifoQueues {
-        if flags.has(EntryFlags::MEMORY_ONLY) { &mut self.memory_only } else { &mut self.on_disk }
-    }
-
-    /// Records an entry's deadline. Returns whether the caller must queue it, because it is not pinned and has no place yet.
-    pub(super) fn register(&mut self, slot: Slot, state: &mut EntryState) -> bool {
-        self.expiry.record(slot, state.deadline);
-        !state.flags.has(EntryFlags::PINNED) && !state.flags.set(EntryFlags::TRACKED, true)
-    }
-
-    pub(super) fn queue_loaded(&mut self, ticket: Ticket) {
-        push(&mut self.on_disk.small, ticket);
-    }
-
-    /// Registers and queues an entry that was written.
-    pub(super) fn admit(&mut self, slot: Slot, entries: &mut SlotEntries, position: usize) {
-        if !self.register(slot, entries.state_mut(position)) {
-            return;
-        }
-        let flags = entries.states()[position].flags;
-        let was_evicted = self.ghosts.take(xxh3_64(entries.name_at(position).key));
-        let queues = self.queues_for(flags);
-        let queue = if was_evicted { &mut queues.main } else { &mut queues.small };
-        push(queue, entries.ticket(slot, position));
-    }
-
-    /// Prefers the kind of entry that has more than half of what is scarce.
-    fn next_candidate(&mut self, cache: &Cache, now: u32) -> Option<(Ticket, Candidate)> {
-        if let Some(ticket) = self.expiry.pop_expired(cache, now) {
-            return Some((ticket, Candidate::Expired));
-        }
-        let usage = cache.usage();
-        let scarce_bytes = if usage.cost > cache.budget_bytes { usage.cost } else { usage.resident_bytes() };
-        if usage.memory_only_bytes > scarce_bytes / 2 {
-            self.memory_only.pop().or_else(|| self.on_disk.pop())
-        } else {
-            self.on_disk.pop().or_else(|| self.memory_only.pop())
-        }
-    }
-
-    /// Whether a candidate stays. If it does, its ticket is queued again, unless it has been pinned.
-    fn keeps(&mut self, cache: &Cache, ticket: Ticket, candidate: Candidate, entries: &mut SlotEntries, position: usize) -> bool {
-        if entries.has(position, EntryFlags::PINNED) {
-            entries.state_mut(position).flags.set(EntryFlags::TRACKED, false);
-            return true;
-        }
-        // Reads that the memory tier served did not reach the entry.
-        let hits = if entries.has(position, EntryFlags::READ) { cache.memory.take_hits(entries.name_at(position)) } else { 0 };
-        let state = entries.state_mut(position);
-        state.add_credits(hits);
-        if state.credits > 0 {
-            state.credits -= 1;
-        } else if !state.flags.has(EntryFlags::NEW) {
-            if candidate == Candidate::Small {
-                self.ghosts.keep(xxh3_64(entries.name_at(position).key), cache.usage().keys as usize);
-            }
-            return false;
-        }
-        push(&mut self.queues_for(state.flags).main, ticket);
-        true
-    }
-
-    pub(super) fn purge(&mut self, cache: &Cache, steps: usize) {
-        for queue in [&mut self.on_disk.small, &mut self.on_disk.main, &mut self.memory_only.small, &mut self.memory_only.main] {
-            purge(queue, cache, steps);
-        }
-    }
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pressure {
+    Early,
+    Full,
 }
 
 impl CacheKeeper {
-    /// Whether an entry must be evicted, and one can be.
-    pub(super) fn is_over_budget(&self) -> bool {
-        let usage = self.cache.usage();
-        let is_over = usage.cost > self.cache.budget_bytes || usage.resident_bytes() > self.cache.resident_bytes_max();
-        is_over && usage.cost > usage.pinned_cost
+    pub(super) fn form(&self) -> Option<EvictionForm> {
+        Some(self.conditions.as_ref()?.form)
     }
 
-    /// Examines up to `steps` candidates while the cache is over its budget. An entry whose latest write is not registered stays.
-    pub(super) fn evict(&mut self, now: WallMicros, steps: usize) {
+    /// `None` unless an entry must be evicted, and one can be.
+    fn pressure(&self) -> Option<Pressure> {
+        let usage = self.cache.usage();
+        if usage.cost <= usage.pinned_cost {
+            return None;
+        }
+        let fullness = self.cache.fullness();
+        let without = |cost: u64| fullness * (1.0 - (cost + self.spilling_cost) as f64 / usage.cost as f64);
+        if self.conditions.as_ref().is_none_or(|conditions| conditions.is_starting) {
+            return (without(0) > STARTING_FULLNESS_MAX).then_some(Pressure::Full);
+        } else if without(0) > 1.0 {
+            return Some(Pressure::Full);
+        }
+        (self.form() == Some(EvictionForm::Record) && without(usage.condemned_cost) > EARLY_FULLNESS).then_some(Pressure::Early)
+    }
+
+    /// Examines candidates while the cache is too full. Returns whether `steps` were too few.
+    pub(super) fn evict(&mut self, now: WallMicros, steps: usize) -> bool {
         let cache = Arc::clone(&self.cache);
         let now = second_of(now);
+        if self.conditions.as_ref().is_some_and(|conditions| conditions.partitioned_since.is_none()) {
+            self.queues.release_spared();
+        }
         for step in 0..steps {
-            if !self.is_over_budget() {
-                return;
-            }
+            let Some(pressure) = self.pressure() else { return false };
             if step.is_multiple_of(PREFETCH_KEYS) {
-                // Most victims of a busy cache have never been used.
-                cache.prefetch_tickets(self.eviction.on_disk.small.iter().chain(&self.eviction.memory_only.small));
+                self.queues.prefetch(&cache);
             }
-            let Some((ticket, candidate)) = self.eviction.next_candidate(&cache, now) else { return };
+            let Some((ticket, candidate)) = self.queues.next(&cache, now, pressure == Pressure::Full) else { return false };
             cache.edit(ticket.slot, |entries| {
                 let Some(position) = entries.redeem(ticket) else { return };
-                let stays = match candidate {
-                    Candidate::Expired => entries.has(position, EntryFlags::NEW) || entries.states()[position].deadline >= now,
-                    Candidate::Small | Candidate::Main => self.eviction.keeps(&cache, ticket, candidate, entries, position),
+                let has_expired = entries.states()[position].deadline < now;
+                let goes = match candidate {
+                    Candidate::Expired => has_expired && !entries.has(position, EntryFlags::NEW),
+                    _ => self.examine(ticket, candidate, pressure, entries, position),
                 };
-                if !stays {
-                    let has_expired = entries.states()[position].deadline < now;
-                    let evicted = self.evict_entry(ticket.slot, entries, position);
-                    let list = if has_expired { &mut self.evicted.expired } else { &mut self.evicted.others };
-                    list.extend(evicted);
+                if goes {
+                    self.evict_entry(ticket.slot, entries, position, has_expired);
                 }
             });
         }
+        true
     }
 
-    pub(super) fn evict_entry(&mut self, slot: Slot, entries: &mut SlotEntries, position: usize) -> Option<Changed> {
+    fn role_at(&self, slot: Slot, entries: &SlotEntries, position: usize) -> KeyRole {
+        if let (Some(host), Some(conditions)) = (self.cache.host.get(), &self.conditions)
+            && conditions.form != EvictionForm::Silent
+            && let Some(ns) = entries.name_at(position).namespace()
+        {
+            return host.role(&ns, slot, conditions);
+        }
+        KeyRole::Replica { decides: true, may_drop_bytes: false }
+    }
+
+    /// Returns whether a candidate must be evicted. If not, it is queued again, unless it has been pinned or deleted.
+    fn examine(&mut self, ticket: Ticket, candidate: Candidate, pressure: Pressure, entries: &mut SlotEntries, position: usize) -> bool {
+        entries.set_condemned(position, false);
+        let flags = entries.states()[position].flags;
+        if flags.has(EntryFlags::PINNED) || flags.has(EntryFlags::DELETED) {
+            entries.state_mut(position).flags.set(EntryFlags::TRACKED, false);
+            return false;
+        }
+        // An entry whose latest write is not registered stays, and one that has lost its bytes changes queues.
+        if flags.has(EntryFlags::NEW) || (flags.has(EntryFlags::REMOTE) && candidate == Candidate::Queued) {
+            self.queues.push_main(ticket, flags);
+            return false;
+        }
+        let KeyRole::Replica { decides, may_drop_bytes } = self.role_at(ticket.slot, entries, position) else {
+            entries.state_mut(position).flags.set(EntryFlags::TRACKED, false);
+            return true;
+        };
+        // Reads that the memory tier served did not reach the entry.
+        let hits = if flags.has(EntryFlags::READ) { self.cache.memory.take_hits(entries.name_at(position)) } else { 0 };
+        let state = entries.state_mut(position);
+        state.credits.add_local(hits);
+        let credits = state.credits;
+        state.credits.spend();
+        if !credits.was_used() && candidate == Candidate::Queued {
+            self.queues.keep_ghost(&self.cache, entries, position);
+        }
+        if credits.local() > 0 || (may_drop_bytes && self.drop_bytes(ticket.slot, entries, position).is_some()) || credits.shared() > 0 {
+            self.queues.push_main(ticket, entries.states()[position].flags);
+        } else if candidate != Candidate::Overdue && self.may_be_used_elsewhere(entries, position) {
+            self.queues.spare(ticket, credits.was_used());
+        } else if pressure == Pressure::Early && !decides {
+            entries.set_condemned(position, true);
+            self.queues.condemn(ticket);
+        } else {
+            entries.state_mut(position).flags.set(EntryFlags::TRACKED, false);
+            return true;
+        }
+        false
+    }
+
+    /// Whether the other side of a partition has written the entry, or may have used it before.
+    fn may_be_used_elsewhere(&self, entries: &SlotEntries, position: usize) -> bool {
+        let Some(conditions) = &self.conditions else { return false };
+        conditions.partitioned_since.is_some_and(|since| {
+            let version = entries.version_at(position);
+            conditions.unreachable.contains(&version.node) || (version.hlc <= since && entries.states()[position].credits.was_used())
+        })
+    }
+
+    /// Keeps only the key of a large string (C8). Returns `None` for any other entry.
+    fn drop_bytes(&mut self, slot: Slot, entries: &mut SlotEntries, position: usize) -> Option<()> {
+        let remote = match entries.flushed_at(position).map(|flushed| flushed.head) {
+            Some(head) if (head.value_bytes as usize) < REMOTE_BYTES_MIN => return None,
+            Some(head) if entries.has(position, EntryFlags::UNTYPED) => remote_string(head.version, head.expires_at),
+            _ => without_bytes(&self.cache.read_at(slot, entries, position)?.into_record()?)?,
+        };
+        let (ns, kind, key) = entries.name_at(position).parse()?;
+        self.replace_entry(slot, entries, position, &remote);
+        self.evicted.without_bytes.push(Changed { slot, ns, kind, key, version: remote.version, live: true, removed: false });
+        Some(())
+    }
+
+    /// Frees an entry in the way that keeps the replicas equal.
+    pub(super) fn evict_entry(&mut self, slot: Slot, entries: &mut SlotEntries, position: usize, has_expired: bool) {
+        let Some((ns, kind, key)) = entries.name_at(position).parse() else { return self.remove_entry(entries, position) };
         let version = entries.version_at(position);
-        let name = entries.name_at(position).parse();
-        self.cache.losses.record(slot, version.hlc);
-        self.cache.meters.evicted.add(1);
-        self.remove_entry(entries, position);
-        let (ns, kind, key) = name?;
-        Some(Changed { slot, ns, kind, key, version, live: false, removed: true })
+
+        let changed = Changed { slot, ns, kind, key, version, live: false, removed: true };
+        if self.role_at(slot, entries, position) == KeyRole::Writer {
+            let is_delivered = self.conditions.as_ref().is_some_and(|conditions| version.hlc <= conditions.delivered_through);
+            if is_delivered || self.form() != Some(EvictionForm::Record) || self.spill_entry(slot, entries, position).is_none() {
+                self.remove_entry(entries, position);
+            }
+        } else if has_expired {
+            self.cache.meters.evicted.add(1);
+            if self.form() == Some(EvictionForm::Silent) || version.hlc <= self.cache.spill.collected_through() {
+                self.remove_entry(entries, position);
+            } else if let Some(remainder) = self.remainder_at(slot, entries, position) {
+                self.replace_entry(slot, entries, position, &remainder);
+            } else {
+                self.evict_everywhere(changed.clone(), entries, position);
+            }
+            self.evicted.expired.push(changed);
+        } else {
+            self.cache.count_eviction(&changed.ns);
+            self.evict_everywhere(changed, entries, position);
+        }
+    }
+
+    /// What stays of an expired string until it is settled. A collection is evicted, because a region that has extended its deadline would
+    /// bring back only a part of it.
+    fn remainder_at(&self, slot: Slot, entries: &mut SlotEntries, position: usize) -> Option<Record> {
+        if !entries.is_value_at(position) {
+            return None;
+        } else if !is_object_version(entries.version_at(position)) {
+            return entries.copy_at(position).map(without_contents);
+        }
+        let record = self.cache.read_at(slot, entries, position)?.into_record()?;
+        record.as_object()?.collection_kind().is_none().then(|| without_contents(record))
+    }
+
+    fn evict_everywhere(&mut self, changed: Changed, entries: &mut SlotEntries, position: usize) {
+        let earlier = self.eviction_version;
+        let Some(made) = self.version_after(changed.version) else {
+            if self.form() != Some(EvictionForm::Silent) {
+                self.cache.losses.record();
+            }
+            self.remove_entry(entries, position);
+            return self.evicted.others.push(changed);
+        };
+        let Changed { slot, ns, kind, key, version, .. } = changed;
+        let record = match (self.form(), kind) {
+            (Some(EvictionForm::Record), _) => Some(eviction(kind, version.hlc, made)),
+            (_, Kind::Value) => Some(Record::tombstone(made)),
+            // These have no delete. A log entry without a record is sent as an invalidation.
+            _ => None,
+        };
+        match &record {
+            Some(record) => self.replace_entry(slot, entries, position, record),
+            None => self.remove_entry(entries, position),
+        }
+        let version = record.map_or(made, |record| record.version);
+        let issued = (earlier != Some(made)).then_some(made.hlc);
+        let pending = PendingWrite { slot, ns, kind, key, ended: CommitListener::none(), issued };
+        self.unlogged.push(ClaimedWrite { pending, value: Some(ClaimedValue { version, is_unlogged: true }) });
+    }
+
+    /// The version for the eviction of an entry, if it must be logged and can be.
+    fn version_after(&mut self, held: Version) -> Option<Version> {
+        if self.form()? == EvictionForm::Silent {
+            return None;
+        } else if self.eviction_version.is_none_or(|made| made.hlc <= held.hlc) {
+            self.eviction_version = self.cache.host.get()?.issue(held.hlc);
+        }
+        self.eviction_version
+    }
+
+    pub(crate) const fn has_unlogged_evictions(&self) -> bool {
+        !self.unlogged.is_empty()
+    }
+
+    /// Gives an entry a smaller record.
+    pub(super) fn replace_entry(&mut self, slot: Slot, entries: &mut SlotEntries, position: usize, record: &Record) {
+        let mut name_bytes = Vec::new();
+        let name = entries.name_at(position).copy_into(&mut name_bytes);
+        self.cache.memory.invalidate(name);
+        entries.put_dirty(Some(position), name, record);
+        self.queue(slot, entries, position);
     }
 
     pub(super) fn remove_entry(&mut self, entries: &mut SlotEntries, position: usize) {

@@ -234,7 +234,7 @@ impl CacheKeeper {
         Some(())
     }
 
-    fn requeue(&mut self, tickets: &[Ticket]) {
+    pub(super) fn requeue(&mut self, tickets: &[Ticket]) {
         for &ticket in tickets {
             let mut entries = self.cache.lock(ticket.slot);
             if entries.redeem(ticket).is_some_and(|position| !entries.state_mut(position).flags.set(EntryFlags::QUEUED, true)) {
@@ -269,17 +269,15 @@ impl CacheKeeper {
         !self.flushes.is_empty() && !self.failures.is_stalled
     }
 
-    /// Syncs what was flushed, and records the entries that are still dirty as losses (C1).
+    /// Syncs what was flushed, and records the entries that are still dirty as a loss (C10).
     pub(crate) async fn finish_close(&mut self) {
         self.remove_damaged();
         let bytes = self.cache.usage().dirty_bytes;
         if bytes > 0 {
             tracing::warn!(bytes, "dropped evictable values that could not be flushed before shutdown");
         }
-        for slot in Slot::all() {
-            let entries = self.cache.lock(slot);
-            let dirty = (0..entries.len()).filter(|position| !entries.has(*position, EntryFlags::FLUSHED));
-            self.cache.losses.record(slot, dirty.map(|position| entries.version_at(position).hlc).max().unwrap_or_default());
+        if Slot::all().any(|slot| self.cache.lock(slot).states().iter().any(|state| !state.flags.has(EntryFlags::FLUSHED))) {
+            self.cache.losses.record();
         }
         self.finish_sync().await;
         self.files.take_sync_job(Stream::Background).run();

@@ -65,9 +65,9 @@ impl CacheKeeper {
         }
         self.cache.is_disk_full.store(true, Ordering::Relaxed);
         if is_urgent {
-            let keys = self.cache.usage().keys;
+            let keys = self.cache.usage().live_keys();
             self.evict_where(tickets, |flags| !flags.has(EntryFlags::NEW) && !flags.has(EntryFlags::PINNED));
-            self.failures.is_stalled = self.cache.usage().keys >= keys;
+            self.failures.is_stalled = self.cache.usage().live_keys() >= keys;
         }
     }
 
@@ -90,6 +90,8 @@ impl CacheKeeper {
         }
         for id in self.files.eviction_order() {
             let tickets = self.entries_in(id, false).unwrap_or_default();
+            // No eviction can be logged, so these entries are lost.
+            self.conditions = None;
             self.drop_file(id, &tickets);
         }
     }
@@ -109,7 +111,7 @@ impl CacheKeeper {
         let mut at = BlockPosition::start_of(id);
         while !file.is_empty() && at.offset < file.end.offset {
             let Ok((records, next)) = read_heads(&*file.handle, self.files.salt(), at, &mut buffer) else {
-                self.cache.losses.record_unknown();
+                self.cache.losses.record();
                 break;
             };
             for record in records.iter().filter(|record| self.files.live.is_live(record.location)) {
@@ -135,8 +137,11 @@ impl CacheKeeper {
                 let Some(position) = entries.redeem(ticket).filter(|position| is_evictable(entries.states()[*position].flags)) else {
                     return;
                 };
-                let evicted = self.evict_entry(slot, entries, position);
-                self.evicted.others.extend(evicted);
+                if entries.has(position, EntryFlags::DELETED) {
+                    self.keep_in_memory(slot, entries, position);
+                } else {
+                    self.evict_entry(slot, entries, position, false);
+                }
             });
         }
     }

@@ -1,20 +1,22 @@
 //! Rebuilds the cache's index from the heads in its files.
 
+use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
 use isochrone_ident::Slot;
 
-use super::eviction::EvictionPolicy;
 use super::flush::FlushQueue;
 use super::full_disk::WriteFailures;
+use super::queues::EvictionQueues;
 use super::{CacheKeeper, Evictions};
 use crate::eventual::cache::Cache;
 use crate::eventual::cache::block::{BlockPosition, BlockRecord, EntryHead, FileId, Location, read_heads};
-use crate::eventual::cache::entries::{FlushedEntry, Ticket};
+use crate::eventual::cache::entries::{EntryFlags, FlushedEntry, Ticket};
 use crate::eventual::cache::files::CacheFiles;
 use crate::eventual::cache::policies::CachePolicies;
+use crate::eventual::cache::spill::SpillTotals;
 use crate::eventual::cache::touch::Touch;
 use crate::eventual::layers::RowLayers;
 use crate::eventual::memory::BorrowedName;
@@ -59,7 +61,7 @@ impl LoadBatch {
 
 impl CacheKeeper {
     /// Loads the live records into `cache`, oldest first, and deletes the files that have none. Records that are missing or damaged are
-    /// losses (C1).
+    /// a loss (C10).
     pub(crate) fn open(
         cache: Arc<Cache>,
         medium: &Medium,
@@ -73,6 +75,10 @@ impl CacheKeeper {
                 .map_err(|error| medium.refused(&error.to_string()))?;
         let policies = Arc::new(CachePolicies::read(layers).map_err(|error| medium.refused(&error.to_string()))?);
         cache.policies.store(Arc::clone(&policies));
+        let spilled = SpillTotals::read(layers).map_err(|error| medium.refused(&error.to_string()))?;
+        cache.spill.spill_through(spilled.latest);
+        cache.spill.forget_all_through(spilled.forgotten_through);
+        cache.meters.cache_spilled_bytes.set(spilled.bytes as f64);
         let present = files.directory.list().map_err(refused)?;
         let wanted = files.live.files();
         for id in present.iter().filter(|id| !wanted.contains(id)) {
@@ -81,7 +87,13 @@ impl CacheKeeper {
         let mut keeper = Self {
             cache,
             files,
-            eviction: EvictionPolicy::new(),
+            queues: EvictionQueues::new(),
+            conditions: None,
+            unlogged: Vec::new(),
+            eviction_version: None,
+            tombstones: VecDeque::new(),
+            to_spill: Vec::new(),
+            spilling_cost: 0,
             evicted: Evictions::default(),
             failures: WriteFailures::new(options.full_retry),
             policies,
@@ -103,9 +115,9 @@ impl CacheKeeper {
             lost += keeper.files.live.clear_from(id, end.ordinal);
         }
         if lost > 0 || is_damaged {
-            tracing::warn!(entries = lost, "some cache files are missing, torn or damaged; their entries are misses");
+            tracing::warn!(entries = lost, "some cache files are missing, torn or damaged; this daemon has lost their entries");
             keeper.cache.meters.cache_damaged.increment(lost);
-            keeper.cache.losses.record_unknown();
+            keeper.cache.losses.record();
         }
         keeper.cache.borrow_memory();
         Ok(keeper)
@@ -141,7 +153,7 @@ impl CacheKeeper {
         for (_, index) in by_slot {
             tickets[index] = self.load_record(&batch.get(index));
         }
-        tickets.into_iter().flatten().for_each(|ticket| self.eviction.queue_loaded(ticket));
+        tickets.into_iter().flatten().for_each(|ticket| self.queues.push_loaded(ticket));
         // The budgets may have been lowered since the last run.
         self.evict((options.wall)(), 2 * batch.records.len());
         self.take_evictions();
@@ -156,7 +168,7 @@ impl CacheKeeper {
         if let Some(ns) = name.namespace() {
             self.cache.namespaces.record_entry(&ns);
         }
-        self.cache.edit(slot, |entries| {
+        Arc::clone(&self.cache).edit(slot, |entries| {
             // A key has at most one live record.
             let position = match &flushed {
                 Some(flushed) if entries.position_of(name).is_none() => entries.put_flushed(None, name, flushed),
@@ -167,7 +179,11 @@ impl CacheKeeper {
                 return None;
             };
             entries.apply_policy(position, self.policies.of(name.ns));
-            self.eviction.register(slot, entries.state_mut(position)).then(|| entries.ticket(slot, position))
+            if entries.has(position, EntryFlags::DELETED) {
+                self.queue_tombstone(slot, entries, position);
+                return None;
+            }
+            self.queues.register(slot, entries.state_mut(position)).then(|| entries.ticket(slot, position))
         })
     }
 }

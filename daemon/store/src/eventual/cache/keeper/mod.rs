@@ -8,24 +8,29 @@ mod eviction;
 mod flush;
 mod full_disk;
 mod load;
+mod queues;
 mod staged;
+mod tombstones;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use isochrone_ident::{Slot, WallMicros, lock};
+use isochrone_ident::{Hlc, Slot, Version, WallMicros, lock};
 
-use super::Cache;
 use super::block::BlockPosition;
 use super::entries::{EntryFlags, SlotEntries, Ticket};
 use super::files::CacheFiles;
 use super::pending::{ClaimedValue, ClaimedWrite, PendingFacts};
 use super::policies::CachePolicies;
+use super::{Cache, ClusterConditions};
+use super::{EvictionForm, UseReport};
 use crate::eventual::cached_read::{PREFETCH_KEYS, PrefetchList};
-use eviction::EvictionPolicy;
+use crate::eventual::work::RecordToSpill;
 pub(crate) use eviction::Evictions;
 use flush::FlushQueue;
 use full_disk::WriteFailures;
+use queues::EvictionQueues;
 pub(crate) use staged::{StagedChange, StagedChanges};
 
 /// The maximum number of pending writes that one commit registers. It bounds a commit's duration.
@@ -37,7 +42,17 @@ const STEPS_PER_WRITE: usize = 4;
 pub(crate) struct CacheKeeper {
     cache: Arc<Cache>,
     files: CacheFiles,
-    eviction: EvictionPolicy,
+    queues: EvictionQueues,
+    /// `None` while no eviction can be logged, as at the start. An entry that must go then is lost.
+    conditions: Option<ClusterConditions>,
+    /// The evictions that the next commit logs, and the version that they share.
+    unlogged: Vec<ClaimedWrite>,
+    eviction_version: Option<Version>,
+    /// In the order of their writing, each with the time that it had then.
+    tombstones: VecDeque<(Ticket, Hlc)>,
+    /// The records that the next commit spills, and their cost.
+    to_spill: Vec<RecordToSpill>,
+    spilling_cost: u64,
     /// The evictions that the committer has yet to report.
     evicted: Evictions,
     failures: WriteFailures,
@@ -62,10 +77,14 @@ impl CacheKeeper {
     /// Removes pending writes from the queue, for the next commit to register.
     pub(crate) fn claim_pending(&mut self, may_touch: bool) -> (Vec<ClaimedWrite>, PendingFacts) {
         let cache = Arc::clone(&self.cache);
+        self.conditions = cache.host.get().map_or_else(|| Some(ClusterConditions::default()), |host| host.conditions());
         self.adopt_policies();
         self.remove_damaged();
         let (pending, facts) = cache.pending.take(PENDING_PER_COMMIT);
-        let mut claimed = Vec::with_capacity(pending.len());
+        self.flushes.recent_writes += pending.len();
+        self.eviction_version = None;
+        let mut claimed = std::mem::take(&mut self.unlogged);
+        claimed.reserve(pending.len());
         let mut pending = pending.into_iter();
         while !pending.as_slice().is_empty() {
             let next: PrefetchList<_> = pending.as_slice().iter().take(PREFETCH_KEYS).map(|next| (next.slot, next.name())).collect();
@@ -82,7 +101,6 @@ impl CacheKeeper {
                 claimed.push(ClaimedWrite { pending, value });
             }
         }
-        self.flushes.recent_writes += claimed.len();
         (claimed, facts)
     }
 
@@ -144,13 +162,25 @@ impl CacheKeeper {
             entries.apply_policy(position, self.policies.of(entries.name_at(position).ns));
         }
         let state = entries.state_mut(position);
-        state.add_credits(u8::from(state.flags.has(EntryFlags::TRACKED) && !state.flags.has(EntryFlags::DELETED)));
+        if state.is_live() {
+            if state.flags.has(EntryFlags::TRACKED) {
+                state.credits.add_local(1);
+                if self.form() == Some(EvictionForm::Record) {
+                    state.credits.add_shared(UseReport::Credits(state.credits.shared() + 1));
+                }
+            }
+            entries.claim_early_use(position);
+        }
         self.queue(slot, entries, position);
     }
 
     /// Gives an entry the tickets that it lacks, and kills its outdated record.
     fn queue(&mut self, slot: Slot, entries: &mut SlotEntries, position: usize) {
-        self.eviction.admit(slot, entries, position);
+        let is_deleted = entries.has(position, EntryFlags::DELETED);
+        if is_deleted {
+            self.queue_tombstone(slot, entries, position);
+        }
+        self.queues.admit(&self.cache, slot, entries, position);
         if entries.has(position, EntryFlags::FLUSHED) {
             return;
         }
@@ -158,8 +188,10 @@ impl CacheKeeper {
         if let Some(outdated) = entries.replace_outdated(position, None) {
             self.files.set_live(outdated, false);
         }
+        // An eviction is collected within seconds, and a crash that loses it only makes it again.
+        let is_short_lived = entries.has(position, EntryFlags::EVICTED) && !self.cache.is_closing.load(Ordering::Relaxed);
         let state = entries.state_mut(position);
-        if !state.flags.has(EntryFlags::MEMORY_ONLY) && !state.flags.set(EntryFlags::QUEUED, true) {
+        if !is_short_lived && !state.flags.has(EntryFlags::MEMORY_ONLY) && !state.flags.set(EntryFlags::QUEUED, true) {
             state.flags.set(EntryFlags::IDLE, true);
             self.flushes.push(ticket);
         }
@@ -171,15 +203,16 @@ impl CacheKeeper {
             return false;
         }
         let steps = STEPS_MIN + STEPS_PER_WRITE * std::mem::take(&mut self.writes);
-        self.evict(now, steps);
+        let is_evicting = self.evict(now, steps);
+        let is_collecting = self.collect_tombstones(steps);
         self.resume_writes();
         self.flush(steps);
         let is_compacting = !self.failures.is_paused() && self.compact();
-        self.eviction.purge(&self.cache, steps);
+        self.queues.purge(&self.cache, steps);
         self.flushes.purge(&self.cache, steps);
         self.cache.borrow_memory();
         self.sync_in_background().await;
-        is_compacting || self.is_over_budget() || self.is_flush_urgent() && self.has_dirty_entries()
+        is_compacting || is_evicting || is_collecting || !self.to_spill.is_empty() || self.is_flush_urgent() && self.has_dirty_entries()
     }
 
     pub(crate) fn take_evictions(&mut self) -> Evictions {

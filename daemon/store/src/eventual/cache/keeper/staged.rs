@@ -143,12 +143,13 @@ impl CacheKeeper {
         self.cache.memory.invalidate(name);
         if is_overwritten && let Some(position) = held {
             if let Some(merged) = self.cache.merge_with_held(change.slot, entries, held, record, None) {
-                entries.put_dirty(held, name, &merged);
+                entries.put_dirty(held, name, &merged.record);
             }
             // The direct write is pending, and its registration kills this record.
             entries.replace_outdated(position, change.written.clone());
             return;
         }
+        self.cache.count_if_eviction(entries, held, record);
         let position = match &change.written {
             Some(written) => entries.put_flushed(held, name, written),
             None => entries.put_dirty(held, name, &with_own_bytes(record)),

@@ -1,0 +1,127 @@
+//! Reports the keys that clients read to their replicas, so that none evicts a key that is in use elsewhere (C9).
+//!
+//! A key is reported once in each *pass*, which lasts until a quarter of the cache has been replaced. A write needs no report, because it
+//! reaches every replica.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, OnceLock};
+use std::time::Duration;
+
+use isochrone_config::{NamespaceSpec, Retention};
+use isochrone_ident::{NodeId, Slot, lock};
+use isochrone_store::internal::{KeyTag, ReplicatedCache, UseReport};
+use tokio::time::Instant;
+
+use crate::cluster::view::ClusterView;
+use crate::eventual::log::OperationLog;
+use crate::options::Mutation;
+
+/// The bitmap of reported keys has 1 MiB. Keys that share a bit do so for one pass.
+const REPORTED_BITS: u32 = 23;
+/// The most tags that wait in one queue, and that one message has. Others are reported in a later pass.
+pub(crate) const TAGS_MAX: usize = 1 << 16;
+const PASSES_PER_TURNOVER: u64 = 4;
+/// Other replicas may turn over faster than this daemon.
+const PASS_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+struct UseQueues {
+    unsorted: Vec<KeyTag>,
+    by_peer: BTreeMap<NodeId, Vec<KeyTag>>,
+    /// The cache's turnover and the time at this pass's first report.
+    pass_began: Option<(u64, Instant)>,
+}
+
+#[derive(Default)]
+pub(crate) struct KeyUses {
+    reported: OnceLock<Box<[AtomicU64]>>,
+    pass: AtomicU64,
+    queues: Mutex<UseQueues>,
+}
+
+impl KeyUses {
+    /// Call this when a client has read a key that exists.
+    #[inline]
+    pub(crate) fn record(&self, view: &ClusterView, spec: &NamespaceSpec, slot: Slot, key: &[u8]) {
+        if view.members.len() > 1 && spec.keeping == Retention::Evictable {
+            self.record_tag(KeyTag::of(slot, key));
+        }
+    }
+
+    fn record_tag(&self, tag: KeyTag) {
+        let words = self.reported.get_or_init(|| (0..1 << (REPORTED_BITS - 6)).map(|_| AtomicU64::new(0)).collect());
+        let multiplier = (2 * self.pass.load(Ordering::Relaxed) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let bit = u64::from(tag.0).wrapping_mul(multiplier) >> (u64::BITS - REPORTED_BITS);
+        let word = &words[(bit / 64) as usize];
+        if word.load(Ordering::Relaxed) >> (bit % 64) & 1 != 0 {
+            return;
+        }
+        let mut queues = lock(&self.queues);
+        if queues.unsorted.len() < TAGS_MAX {
+            word.fetch_or(1 << (bit % 64), Ordering::Relaxed);
+            queues.unsorted.push(tag);
+        }
+    }
+}
+
+/// The daemons that may have a slot's keys.
+fn replicas_of(view: &ClusterView, slot: Slot) -> impl Iterator<Item = NodeId> {
+    view.holders(slot, usize::MAX)
+}
+
+impl OperationLog {
+    /// Queues the new reports for their replicas, and ends the pass if that is due. Call it with every heartbeat.
+    pub(crate) fn sort_uses(&self) {
+        let mut queues = lock(&self.uses.queues);
+        let UseQueues { unsorted, by_peer, pass_began } = &mut *queues;
+        let (admitted, keys) = self.store.turnover();
+        if pass_began.take_if(|(before, at)| admitted - *before > keys / PASSES_PER_TURNOVER || at.elapsed() >= PASS_MAX).is_some() {
+            self.uses.pass.fetch_add(1, Ordering::Relaxed);
+            for word in self.uses.reported.get().into_iter().flatten() {
+                word.store(0, Ordering::Relaxed);
+            }
+        }
+        let tags = std::mem::take(unsorted);
+        if tags.is_empty() || self.local.options.has_planted_bug(Mutation::KeepUsesLocal) {
+            return;
+        }
+        pass_began.get_or_insert_with(|| (admitted, Instant::now()));
+        let view = self.local.view.load();
+        for tag in tags {
+            for peer in replicas_of(&view, tag.slot()) {
+                let queue = by_peer.entry(peer).or_default();
+                if queue.len() < TAGS_MAX {
+                    queue.push(tag);
+                }
+            }
+        }
+        let own = by_peer.remove(&self.local.id()).unwrap_or_default();
+        by_peer.retain(|peer, _| view.members.contains_key(peer));
+        if !self.local.mesh.tuning().keeps_idle_streams && self.local.replicates_evictions() {
+            by_peer.keys().for_each(|peer| self.idle.request(*peer));
+        }
+        drop(queues);
+        self.store.record_uses(UseReport::Used, &own);
+    }
+
+    /// The reports that wait for `peer`.
+    pub(crate) fn take_uses(&self, peer: NodeId) -> Vec<KeyTag> {
+        self.sort_uses();
+        lock(&self.uses.queues).by_peer.remove(&peer).unwrap_or_default()
+    }
+
+    /// Every key of `peer` that is known here to have been used. It needs them after a restart, a partition or a move.
+    pub(crate) fn all_uses(&self, peer: NodeId) -> BTreeMap<UseReport, Vec<KeyTag>> {
+        let mut reports: BTreeMap<UseReport, Vec<KeyTag>> = BTreeMap::new();
+        if self.store.turnover().1 == 0 || self.local.options.has_planted_bug(Mutation::KeepUsesLocal) {
+            return reports;
+        }
+        let view = self.local.view.load();
+        let slots = Slot::all().filter(|slot| replicas_of(&view, *slot).any(|replica| replica == peer));
+        for (report, tag) in slots.flat_map(|slot| self.store.used_keys(slot)) {
+            reports.entry(report).or_default().push(tag);
+        }
+        reports
+    }
+}

@@ -1,0 +1,119 @@
+//! The cache as one replica among several: its evictions (C2), the uses of other daemons (C9), and its tombstones (C11).
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use isochrone_ident::{Hlc, Namespace, Slot, Version};
+use isochrone_replica::internal::evicted_through;
+use isochrone_store::internal::{CacheHost, ClusterConditions, EvictionForm, KeyRole, KeyTag, ReplicatedCache, UseReport};
+use isochrone_store::{Changed, Store, StoreOptions};
+use tokio::time::sleep;
+
+use crate::support::{World, cache, live, ns, read, run_paused, slot_of, version};
+
+const BUDGET_BYTES: u64 = 64 << 10;
+/// Later than any write of these tests.
+const FIRST_EVICTION: u64 = 1_000_000;
+
+struct Replica {
+    spilled_bytes_max: u64,
+    clock: AtomicU64,
+}
+
+impl CacheHost for Replica {
+    fn conditions(&self) -> Option<ClusterConditions> {
+        Some(ClusterConditions { form: EvictionForm::Record, spilled_bytes_max: self.spilled_bytes_max, ..ClusterConditions::default() })
+    }
+
+    fn role(&self, _: &Namespace, _: Slot, _: &ClusterConditions) -> KeyRole {
+        KeyRole::Replica { decides: true, may_drop_bytes: false }
+    }
+
+    fn issue(&self, _: Hlc) -> Option<Version> {
+        Some(version(self.clock.fetch_add(1, Ordering::Relaxed)))
+    }
+
+    fn evicted_silently(&self, keys: &[Changed]) {
+        assert!(keys.is_empty(), "a replica leaves a record");
+    }
+
+    fn dropped_bytes(&self, keys: &[Changed]) {
+        assert!(keys.is_empty(), "its role forbids that");
+    }
+}
+
+async fn attach(store: &Store, spilled_bytes_max: u64) {
+    store.attach_cache(Box::new(Replica { spilled_bytes_max, clock: FIRST_EVICTION.into() })).await.expect("commits");
+}
+
+/// Starts a store as a node does. Returns whether its cache had a loss to recover.
+pub(crate) async fn recover(store: &Store) -> bool {
+    attach(store, u64::MAX).await;
+    store.unrecovered_loss().inspect(|loss| store.mark_recovered(*loss)).is_some()
+}
+
+async fn open(world: &World, spilled_bytes_max: u64) -> Store {
+    let store = world.open_with(StoreOptions { evictable_bytes_max: BUDGET_BYTES, ..world.options() });
+    attach(&store, spilled_bytes_max).await;
+    store
+}
+
+async fn write(store: &Store, times: std::ops::Range<u64>) {
+    for hlc in times {
+        cache(store, &format!("k{hlc}"), live(hlc, vec![0; 1000])).await;
+    }
+    sleep(Duration::from_secs(1)).await;
+}
+
+fn is_evicted(store: &Store, hlc: u64) -> bool {
+    read(store, "cache", &format!("k{hlc}")).as_ref().and_then(evicted_through) == Some(Hlc(hlc))
+}
+
+#[test]
+fn c11_evictions_wait_outside_the_budget_and_through_a_restart_until_they_are_settled() {
+    run_paused(async {
+        let world = World::default();
+        let store = open(&world, u64::MAX).await;
+        write(&store, 1..3_000).await;
+        assert!(store.stats().last_sequence.0 >= store.stats().evicted && store.stats().evicted < 2_950, "{:?}", store.stats());
+        store.close().await;
+        let store = open(&world, u64::MAX).await;
+        // A replica that was away sends what it has.
+        write(&store, 1..100).await;
+        store.collect_through(Hlc(FIRST_EVICTION - 1));
+        write(&store, 3_000..3_001).await;
+        assert_eq!((1..2_900).find(|hlc| !is_evicted(&store, *hlc)), None);
+        assert_eq!(store.forgotten_through(), None);
+        store.collect_through(Hlc(2 * FIRST_EVICTION));
+        write(&store, 3_001..3_002).await;
+        assert!((1..2_900).all(|hlc| read(&store, "cache", &format!("k{hlc}")).is_none()));
+    });
+}
+
+#[test]
+fn c11_past_their_bound_evictions_leave_their_keys_in_a_filter() {
+    run_paused(async {
+        let world = World::default();
+        let store = open(&world, 16 << 10).await;
+        write(&store, 1..3_000).await;
+        let matches = |store: &Store, hlc: u64| store.may_have_forgotten(&ns("cache"), format!("k{hlc}").as_bytes(), false);
+        let forgotten = Vec::from_iter((1..2_900).filter(|hlc| !is_evicted(&store, *hlc)));
+        assert!(forgotten.len() > 2_000 && forgotten.iter().all(|hlc| matches(&store, *hlc)), "{}", forgotten.len());
+        assert!(!(4_000..5_000).any(|hlc| matches(&store, hlc)));
+        world.disk.crash(1);
+        let store = open(&world, 16 << 10).await;
+        assert!(store.forgotten_through().is_some() && forgotten.iter().all(|hlc| matches(&store, *hlc)));
+    });
+}
+
+#[test]
+fn c9_a_key_stays_for_as_long_as_another_daemon_uses_it() {
+    run_paused(async {
+        let store = open(&World::default(), u64::MAX).await;
+        for turn in 0..30 {
+            write(&store, 1 + 10 * turn..11 + 10 * turn).await;
+            store.record_uses(UseReport::Used, &[KeyTag::of(slot_of(b"k1"), b"k1")]);
+        }
+        assert_eq!([is_evicted(&store, 1), is_evicted(&store, 2)], [false, true]);
+    });
+}
