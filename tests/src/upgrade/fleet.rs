@@ -26,8 +26,17 @@ election_timeout = "3s"
 /// Creates a daemon's directory without starting it.
 #[must_use]
 pub fn prepare(authority: &Authority, node: usize, seed: Option<SocketAddr>, more: &str) -> Daemon {
+    prepare_with(authority, node, seed, &format!("{SETTINGS}{more}"))
+}
+
+/// The same, with a cache that is soon full.
+pub(super) fn prepare_with_small_cache(authority: &Authority, node: usize, seed: Option<SocketAddr>, more: &str) -> Daemon {
+    prepare_with(authority, node, seed, &(SETTINGS.replace("1GiB", super::caches::BUDGET) + more))
+}
+
+fn prepare_with(authority: &Authority, node: usize, seed: Option<SocketAddr>, settings: &str) -> Daemon {
     let spec = Spec { join: seed.into_iter().collect(), ..Spec::new(REGIONS[node - 1], node as u128) };
-    Daemon::prepare(authority, &spec.with(SETTINGS).with(more), free_address())
+    Daemon::prepare(authority, &spec.with(settings), free_address())
 }
 
 /// Starts a daemon with that binary, and waits until it is ready.

@@ -7,6 +7,7 @@
 //!   replay   those streams --> the current build on that directory
 //! ```
 
+mod caches;
 pub mod client;
 pub mod fleet;
 mod load;

@@ -6,6 +6,7 @@ use std::sync::mpsc::{self, TryRecvError};
 
 use isochrone_ident::lock;
 
+use super::caches;
 use super::client::{TokenRequest, content, look, token_settings};
 use super::fleet::{self, REGIONS};
 use super::load::{self, FailedAttempt, LoadBalancer};
@@ -63,6 +64,7 @@ impl RollingCluster<'_> {
     fn go_through_all_steps(&mut self) {
         let (&RollPlan { old, new, .. }, finish) = (self.plan, TokenRequest::new("POST /v1/admin/upgrade/finish", ""));
         self.serve();
+        caches::turn_over(&self.daemons, "release");
         self.report_step("all run the release", false);
         (0..3).for_each(|at| self.restart("forward", at, new, false));
         (0..3).for_each(|at| self.restart("back", at, old, false));
@@ -75,16 +77,19 @@ impl RollingCluster<'_> {
         fleet::settle(&self.daemons);
         self.report_step("a new daemon has joined the mixed cluster, and slots have moved", false);
         (1..3).for_each(|at| self.restart("forward-again", at, new, false));
+        let hot_keys = caches::write_hot_keys(&self.daemons);
         let tries = FirstAttempts::send(self.daemons[0].http, "finish");
         assert_eq!(content(&finish.succeed(self.daemons[1].admin))["state"], "finished");
         tries.retry(self.daemons[0].http);
         self.serve();
+        caches::turn_over(&self.daemons, "finished");
+        assert_eq!(caches::read_hot_keys(&self.daemons), hot_keys, "the finish has cost hot keys");
         self.report_step("the upgrade is finished", false);
     }
 
     fn add(&mut self, binary: &Path) {
         let seed = self.daemons.last().map(|daemon| daemon.peer);
-        let mut daemon = fleet::prepare(&self.authority, self.daemons.len() + 1, seed, &token_settings());
+        let mut daemon = fleet::prepare_with_small_cache(&self.authority, self.daemons.len() + 1, seed, &token_settings());
         fleet::run(&mut daemon, binary);
         self.daemons.push(daemon);
     }
@@ -107,6 +112,7 @@ impl RollingCluster<'_> {
         // With four daemons, one is not a replica of a given key and never learns of the first attempt.
         let retried_at = if self.daemons.len() > 3 { &self.daemons[at..=at] } else { &self.daemons };
         retried_at.iter().for_each(|daemon| tries.retry(daemon.http));
+        caches::turn_over(&self.daemons, &name);
         self.report_step(&name, crashes);
     }
 
