@@ -9,6 +9,7 @@ mod beyond_memory;
 mod client;
 mod hit_ratio;
 mod idle_keys;
+mod regions;
 mod report;
 mod restart;
 mod small_changes;
@@ -17,6 +18,7 @@ mod writes;
 
 use std::path::{Path, PathBuf};
 
+use clap::ValueEnum;
 use rand::SeedableRng;
 use rand::distr::{Alphanumeric, SampleString};
 use rand::rngs::SmallRng;
@@ -38,7 +40,7 @@ pub struct SteadyArgs {
     #[arg(
         long,
         value_delimiter = ',',
-        default_value = "rate,hit-ratio,disk,idle,restart,expire,hash,traffic,tag,strong-key,proxy-hits,beyond-memory"
+        default_values_t = Part::value_variants().to_vec(), value_enum
     )]
     pub only: Vec<Part>,
     /// Rounds of each rate. The median is reported.
@@ -53,6 +55,9 @@ pub struct SteadyArgs {
     /// The length of a round of reads. An idle server is watched for ten times as long.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=600))]
     pub seconds: u64,
+    /// The length of the partition in the part `hot-keys`.
+    #[arg(long, default_value_t = 600, value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    pub partition_seconds: u64,
     /// A trace of big-endian 32-bit keys, such as `web12.trace` of Caffeine's simulator. Its hit ratio is measured too.
     #[arg(long)]
     pub trace: Option<PathBuf>,
@@ -77,6 +82,12 @@ pub enum Part {
     Hash,
     /// What fills send to other regions.
     Traffic,
+    /// The hit ratio of three regions, which share their budget.
+    RegionHits,
+    /// The traffic and CPU time of evictions in three regions.
+    Evictions,
+    /// What a restart, a crash and a partition cost a region.
+    HotKeys,
     /// The CPU time of a script that invalidates a large tag.
     Tag,
     /// Many writers of one strong key.
@@ -103,6 +114,9 @@ pub fn run(setup: &Setup, args: &SteadyArgs) -> Result<(), Failure> {
         Part::Expire => small_changes::expire(setup, &mut report),
         Part::Hash => small_changes::hash(setup, args, &mut report),
         Part::Traffic => traffic::measure(setup, &mut report),
+        Part::RegionHits => regions::hit_ratios(setup, args, &mut report),
+        Part::Evictions => regions::eviction_costs(setup, args, &mut report),
+        Part::HotKeys => regions::hot_keys(setup, args, &mut report),
         Part::Tag => applications::tag(setup, args, &mut report),
         Part::StrongKey => applications::strong_key(setup, args, &mut report),
         Part::ProxyHits => applications::proxy_hits(setup, args, &mut report),

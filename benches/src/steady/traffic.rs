@@ -97,8 +97,8 @@ fn sent_by_fills(setup: &Setup, setting: &str, value: Generator) -> Result<u64, 
     }
     let sent = sent_by_daemons(&cluster)? - before;
     for region in 0..REGIONS {
-        let found: Vec<bool> = client(region)?.query_all((0..KEYS).step_by(SHARED_EVERY).map(Cmd::exists))?;
-        if found.contains(&false) {
+        let found: Vec<Option<Vec<u8>>> = client(region)?.query_all((0..KEYS).step_by(SHARED_EVERY).map(Cmd::get))?;
+        if found.contains(&None) {
             return Err(format!("region {region} lacks a key that it has used").into());
         }
     }
