@@ -58,6 +58,9 @@ pub struct SteadyArgs {
     /// The length of the partition in the part `hot-keys`.
     #[arg(long, default_value_t = 600, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub partition_seconds: u64,
+    /// Another build of the daemon, which the part `set-cpu` measures beside this one.
+    #[arg(long)]
+    pub earlier_binary: Option<PathBuf>,
     /// A trace of big-endian 32-bit keys, such as `web12.trace` of Caffeine's simulator. Its hit ratio is measured too.
     #[arg(long)]
     pub trace: Option<PathBuf>,
@@ -84,9 +87,11 @@ pub enum Part {
     Traffic,
     /// The hit ratio of three regions, which share their budget.
     RegionHits,
-    /// The traffic and CPU time of evictions in three regions.
+    /// The traffic of evictions in three regions.
     Evictions,
-    /// What a restart, a crash and a partition cost a region.
+    /// The CPU time of a SET that evicts in three regions.
+    SetCpu,
+    /// What a restart, a crash, a lost disk and a partition cost a region.
     HotKeys,
     /// The CPU time of a script that invalidates a large tag.
     Tag,
@@ -115,7 +120,8 @@ pub fn run(setup: &Setup, args: &SteadyArgs) -> Result<(), Failure> {
         Part::Hash => small_changes::hash(setup, args, &mut report),
         Part::Traffic => traffic::measure(setup, &mut report),
         Part::RegionHits => regions::hit_ratios(setup, args, &mut report),
-        Part::Evictions => regions::eviction_costs(setup, args, &mut report),
+        Part::Evictions => regions::eviction_traffic(setup, args, &mut report),
+        Part::SetCpu => regions::set_cpu(setup, args, &mut report),
         Part::HotKeys => regions::hot_keys(setup, args, &mut report),
         Part::Tag => applications::tag(setup, args, &mut report),
         Part::StrongKey => applications::strong_key(setup, args, &mut report),

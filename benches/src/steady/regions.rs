@@ -34,8 +34,6 @@ const ZIPF_SKEW: f64 = 0.9;
 /// Paced writes add 5 MB a second, in all regions together.
 const WRITTEN_BYTES_PER_SECOND: u64 = 5000 * VALUE_BYTES;
 const HOT_KEYS: u64 = 300;
-/// Long enough for evictions to be collected, and for values to reach the disk.
-const SETTLE_PAUSE: Duration = Duration::from_secs(4);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A cluster, and the writes that turn its caches over.
@@ -65,6 +63,11 @@ fn pace(began: Instant, written_bytes: u64) {
 fn median_of(args: &SteadyArgs, mut round: impl FnMut() -> Result<f64, Failure>) -> Result<f64, Failure> {
     let figures = (0..args.rounds).map(|_| round()).collect::<Result<Vec<_>, _>>()?;
     Ok(median(figures.into_iter()).unwrap_or_default())
+}
+
+/// Each side's median, without the rounds that turn the caches over first.
+fn medians_when_full(rounds: &[[f64; 2]]) -> [f64; 2] {
+    [0, 1].map(|side| median(rounds.iter().skip(TURNOVERS as usize).map(|round| round[side])).unwrap_or_default())
 }
 
 impl Regions {
@@ -111,13 +114,20 @@ impl Regions {
                 self.write(100 * BATCH, &mut reads)?;
             }
         }
-        self.write(self.turnover, reads)
+        Ok(())
     }
 
-    fn cpu_when_settled(&self) -> Result<Duration, Failure> {
+    fn cpu_when_drained(&self) -> Result<Duration, Failure> {
         await_drained(&self.cluster, CATCH_UP_TIMEOUT)?;
-        sleep(SETTLE_PAUSE);
+
         self.cluster.regions.iter().map(|region| cpu_time(region.pid)).sum()
+    }
+
+    /// Kills a daemon and deletes its store. The council then removes that member, and a new one joins in its place.
+    fn replace(&mut self, region: usize) -> Result<(), Failure> {
+        send(self.cluster.regions[region].pid, "STOP");
+        std::fs::remove_dir_all(self.cluster.regions[region].data.join("data"))?;
+        self.restart(region, "KILL")
     }
 
     /// Ends a daemon, and waits until `dev` has started it again.
@@ -171,7 +181,7 @@ pub(super) fn hit_ratios(setup: &Setup, args: &SteadyArgs, report: &mut Report) 
             }
             rounds.push(misses.map(|misses| 100.0 * (reads - misses) as f64 / reads as f64));
         }
-        let percent = [0, 1].map(|side| median(rounds.iter().skip(TURNOVERS as usize).map(|round| round[side])).unwrap_or_default());
+        let percent = medians_when_full(&rounds);
         report.add(label, percent, Target::AtLeast(percent[1]));
     }
     Ok(())
@@ -186,7 +196,7 @@ fn read_and_fill(client: &mut Client, numbers: &[u64], value_bytes: u64) -> Resu
 }
 
 /// Compares the bytes of writes into empty caches with those of writes that evict a key and are read once.
-pub(super) fn eviction_costs(setup: &Setup, args: &SteadyArgs, report: &mut Report) -> Result<(), Failure> {
+pub(super) fn eviction_traffic(setup: &Setup, args: &SteadyArgs, report: &mut Report) -> Result<(), Failure> {
     let mut regions = Regions::start(setup, args, "")?;
     let turnover = regions.turnover;
     let sent_for = |regions: &mut Regions, reads: fn(usize, Vec<String>) -> Vec<String>| -> Result<f64, Failure> {
@@ -198,15 +208,45 @@ pub(super) fn eviction_costs(setup: &Setup, args: &SteadyArgs, report: &mut Repo
     regions.write(TURNOVERS * turnover, |_, keys| keys)?;
     let percent = 100.0 * (median_of(args, || sent_for(&mut regions, |_, keys| keys))? / for_writes - 1.0);
     report.add("bytes between regions for evictions and uses, in percent of the writes'", [percent, 0.0], Target::AtMost(5.0));
-    let mut before = regions.cpu_when_settled()?;
-    let micros = median_of(args, || {
-        let batches = 2 * turnover / BATCH;
-        (0..batches).try_for_each(|_| regions.write_batch().map(drop))?;
-        let after = regions.cpu_when_settled()?;
-        Ok((after - std::mem::replace(&mut before, after)).as_secs_f64() * 1e6 / (batches * BATCH) as f64)
-    })?;
-    report.add("CPU time of three daemons for a pipelined SET, in us", [micros, 0.0], Target::None);
     Ok(())
+}
+
+/// The builds take turns with each batch, because a shared machine's speed changes by more than they differ.
+pub(super) fn set_cpu(setup: &Setup, args: &SteadyArgs, report: &mut Report) -> Result<(), Failure> {
+    let mut builds = vec![Regions::start(setup, args, "")?];
+    if args.earlier_binary.is_some() {
+        builds.push(Regions::start(&Setup::new(args.earlier_binary.clone(), setup.dir.clone())?, args, "")?);
+    }
+    let batches = builds[0].turnover / BATCH;
+    let mut before = [Duration::ZERO; 2];
+    let mut rounds = Vec::new();
+    for _ in 0..TURNOVERS + u64::from(args.rounds) {
+        let began = Instant::now();
+        for batch in 0..batches {
+            pace(began, batch * BATCH * VALUE_BYTES);
+            for build in &mut builds {
+                build.write_batch()?;
+            }
+        }
+        let mut micros = [0.0; 2];
+        for (side, build) in builds.iter().enumerate() {
+            let after = build.cpu_when_drained()?;
+            micros[side] = (after - std::mem::replace(&mut before[side], after)).as_secs_f64() * 1e6 / (batches * BATCH) as f64;
+        }
+        rounds.push(micros);
+    }
+    let micros = medians_when_full(&rounds);
+    let target = if builds.len() > 1 { Target::AtMost(1.1 * micros[1]) } else { Target::None };
+    report.add("CPU time of three daemons for a pipelined SET, in us, beside the earlier build", micros, target);
+    Ok(())
+}
+
+#[derive(Clone, Copy)]
+enum Fault {
+    Restart,
+    Crash,
+    Replacement,
+    Partition,
 }
 
 /// Each region keeps reading keys that the next one has written, beside 5,000 writes a second.
@@ -218,26 +258,35 @@ pub(super) fn hot_keys(setup: &Setup, args: &SteadyArgs, report: &mut Report) ->
     let mut reads = |region: usize, _| cycles[region].by_ref().take(BATCH as usize).collect();
     regions.write(TURNOVERS * turnover, &mut reads)?;
     let partition = format!("partition of {} s", args.partition_seconds);
-    for (region, (fault, signal)) in [("restart", Some("TERM")), ("crash", Some("KILL")), (&partition, None)].into_iter().enumerate() {
+    for (fault, label) in
+        [(Fault::Restart, "restart"), (Fault::Crash, "crash"), (Fault::Replacement, "removal and a join"), (Fault::Partition, &partition)]
+    {
         for reader in 0..REGIONS {
             regions.clients[(reader + 1) % REGIONS].run_all(hot(reader).map(|key| set(&key, VALUE_BYTES, 0)))?;
         }
         await_drained(&regions.cluster, CATCH_UP_TIMEOUT)?;
         regions.write(turnover, &mut reads)?;
-        if let Some(signal) = signal {
-            regions.restart(region, signal)?;
-        } else {
-            cut_off(&regions.cluster, &regions.cluster.regions[region].name, true)?;
-            regions.write(args.partition_seconds * WRITTEN_BYTES_PER_SECOND / VALUE_BYTES, &mut reads)?;
-            cut_off(&regions.cluster, &regions.cluster.regions[region].name, false)?;
+        match fault {
+            Fault::Restart => regions.restart(0, "TERM")?,
+            Fault::Crash => regions.restart(1, "KILL")?,
+            Fault::Replacement => regions.replace(2)?,
+            Fault::Partition => {
+                cut_off(&regions.cluster, &regions.cluster.regions[2].name, true)?;
+                regions.write(args.partition_seconds * WRITTEN_BYTES_PER_SECOND / VALUE_BYTES, &mut reads)?;
+                cut_off(&regions.cluster, &regions.cluster.regions[2].name, false)?;
+            }
         }
+        let healed = Instant::now();
         regions.await_catch_up(&mut reads)?;
+        let seconds = healed.elapsed().as_secs_f64();
+        regions.write(turnover, &mut reads)?;
         let mut fewest = HOT_KEYS as usize;
         for (reader, client) in regions.clients.iter_mut().enumerate() {
             fewest = fewest.min(client.query_all::<Option<Vec<u8>>>(hot(reader).map(Cmd::get))?.into_iter().flatten().count());
         }
         let percent = 100.0 * fewest as f64 / HOT_KEYS as f64;
-        report.add(format!("hot keys of the worst region after a {fault}, in percent"), [percent, 0.0], Target::AtLeast(95.0));
+        report.add(format!("hot keys of the worst region after a {label}, in percent"), [percent, 0.0], Target::AtLeast(95.0));
+        report.add("seconds until all regions had caught up", [seconds, 0.0], Target::None);
     }
     Ok(())
 }
