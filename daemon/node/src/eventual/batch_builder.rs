@@ -1,13 +1,14 @@
 //! Turns the operation log into the batches of one replication stream (E5).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use foldhash::fast::RandomState;
 use isochrone_ident::{Hlc, NodeId, Slot, Version};
 use isochrone_replica::internal::{ObjectChanges, has_several_lives};
 use isochrone_replica::{Causes, Record, RedisObject, Sequence};
-use isochrone_store::internal::ReplicaStore;
+use isochrone_store::internal::{ReplicaStore, ReplicatedCache};
 use isochrone_store::{Logged, RequestKey, Store};
 
 use super::log::OperationLog;
@@ -61,18 +62,24 @@ impl<'a> BatchBuilder<'a> {
         let view = local.view.load_full();
         let is_needed = |logged: &Logged, peer| !view.is_removed(&logged.ns) && view.receives_writes(peer, &logged.ns, logged.slot);
         // The first and the last version of each key.
-        let mut unsent: BTreeMap<RecordName, [Version; 2]> = BTreeMap::new();
+        let mut unsent = HashMap::with_capacity_and_hasher(page.operations.len(), RandomState::default());
         for logged in page.operations.iter().filter(|logged| logged.delta.is_none() && is_needed(logged, self.peer)) {
             unsent.entry(name_of(logged)).or_insert([logged.version; 2])[1] = logged.version;
         }
-        let mut gathered = GatheredBatch { through: sent, items: Vec::new(), answers: Vec::new() };
+        let mut gathered = GatheredBatch { through: sent, items: Vec::with_capacity(unsent.len()), answers: Vec::new() };
         let mut causes = BTreeMap::new();
         let mut bytes = 0;
         self.read_bytes = 0;
-        for logged in page.operations {
+        let mut operations = page.operations.into_iter();
+        let mut prefetched: usize = 0;
+        while let Some(logged) = operations.next() {
+            prefetched = prefetched.saturating_sub(1);
+            if prefetched == 0 && !operations.as_slice().is_empty() {
+                prefetched = self.log.store.prefetch_logged(operations.as_slice());
+            }
             let name = name_of(&logged);
-            let adds_item = logged.delta.is_some() || unsent.contains_key(&name);
-            if bytes >= local.options.batch_bytes || (adds_item && self.read_bytes >= READ_BYTES_MAX) {
+            let adds_item = || logged.delta.is_some() || unsent.contains_key(&name);
+            if bytes >= local.options.batch_bytes || (self.read_bytes >= READ_BYTES_MAX && adds_item()) {
                 return Ok(gathered);
             }
             gathered.through = logged.sequence;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -26,6 +27,9 @@ use crate::options::Mutation;
 use crate::wire::error::ExchangeError;
 use crate::wire::frames::FrameQueue;
 use crate::wire::{self, AnsweredRequest, ReplicationItem, ReplicationMessage, ReplicationResponse};
+
+/// How long a stream waits for the store to register the writes that it has accepted.
+const BACKLOG_PAUSE: Duration = Duration::from_millis(2);
 
 /// Merges peers' operation logs into the store, and records their heartbeats.
 pub(crate) struct ReplicationReceiver {
@@ -110,6 +114,7 @@ impl ReplicationReceiver {
         let mut has_skipped = false;
         let (mut changed, mut stopping) = (self.streams.changed.subscribe(), self.local.stopping());
         while !self.streams.is_superseded(peer.node, &guard) {
+            let is_backlogged = self.states.store.is_backlogged();
             tokio::select! {
                 biased;
                 () = stopped(&mut stopping) => break,
@@ -125,10 +130,17 @@ impl ReplicationReceiver {
                 Some(response) = catching_up.next(), if !catching_up.is_empty() => {
                     if answers.send(wire::encode(&response)).await.is_err() { break }
                 }
-                frame = frames.next(), if waiting.len() < self.local.options.window => match frame {
+                () = tokio::time::sleep(BACKLOG_PAUSE), if is_backlogged => {}
+                frame = frames.next(), if !is_backlogged && waiting.len() < self.local.options.window => match frame {
                     Some(Ok(bytes)) => match self.frame(&peer, &bytes, &mut pieces, &mut order) {
                         Ok(FrameWork::Nothing) => {}
-                        Ok(FrameWork::Ordered(work)) => waiting.push_back(work),
+                        Ok(FrameWork::Ordered(work)) => {
+                            waiting.push_back(work);
+                            // Storing a cache's batch never waits, so a backlog would keep the connections from running (C7).
+                            if frames.is_backlogged() {
+                                tokio::task::yield_now().await;
+                            }
+                        }
                         // Runs concurrently with incoming writes, because it may take minutes.
                         Ok(FrameWork::CatchUp(through)) => {
                             has_skipped = false;

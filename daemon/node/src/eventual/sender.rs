@@ -310,8 +310,10 @@ impl ReplicationStream<'_> {
         if !self.context.local.replicates_evictions() {
             return Ok(());
         }
-        let is_first = self.uses_sent_in.replace(self.epoch) != Some(self.epoch);
-        let mut reports = if is_first { self.context.all_uses(self.peer) } else { BTreeMap::new() };
+        let mut reports = match self.uses_sent_in.replace(self.epoch) {
+            Some(earlier) if earlier == self.epoch => BTreeMap::new(),
+            earlier => self.context.all_uses(self.peer, earlier.is_some()),
+        };
         reports.insert(UseReport::Used, self.context.take_uses(self.peer));
         for (report, tags) in reports {
             for tags in tags.chunks(TAGS_MAX / 8) {

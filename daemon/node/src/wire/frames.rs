@@ -35,6 +35,11 @@ impl FrameQueue {
         Self { queue, task }
     }
 
+    /// Whether frames arrive faster than they are taken.
+    pub(crate) fn is_backlogged(&self) -> bool {
+        self.queue.len() >= QUEUE / 2
+    }
+
     /// Returns the next frame, `None` at a clean end of the stream, or the error that broke it. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Option<Result<PeerBytes, ExchangeError>> {
         self.queue.recv().await

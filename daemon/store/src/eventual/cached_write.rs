@@ -8,6 +8,7 @@ use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version};
 use isochrone_replica::{Record, Sequence};
 
 use super::cache::{DirectWrite, NamespaceState, PendingWrite, is_cacheable};
+use super::cached_read::{PREFETCH_KEYS, PrefetchList};
 use super::job::CommitListener;
 use super::memory::BorrowedName;
 use super::tables::RowTable;
@@ -69,7 +70,11 @@ impl Store {
             return Err(set);
         }
         let put_all = || {
-            for Placed { slot, ns, kind, key, write, .. } in &set.entries {
+            for (index, Placed { slot, ns, kind, key, write, .. }) in set.entries.iter().enumerate() {
+                if index.is_multiple_of(PREFETCH_KEYS) && index + 1 < set.entries.len() {
+                    let tag = |next: &Placed| (next.slot, BorrowedName::new(&next.ns, next.kind, next.key.as_bytes()).tag());
+                    cache.prefetch_for_change(&PrefetchList::from_iter(set.entries[index..].iter().take(PREFETCH_KEYS).map(tag)));
+                }
                 if let Write::Merge(record) = write {
                     let name = BorrowedName::new(ns, *kind, key.as_bytes());
                     self.put_directly(DirectWrite { slot: *slot, name, record, includes: None, is_unlogged: set.log });

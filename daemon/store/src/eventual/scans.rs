@@ -22,6 +22,8 @@ pub const LIST_EXAMINED_MAX: usize = 10_000;
 const NAMES_AT_ONCE: usize = 512;
 /// The fewest, because `want` may reject most of them.
 const NAMES_AT_ONCE_MIN: usize = 16;
+/// The most operations for which a page of the log reserves memory in advance.
+const LOG_PAGE_RESERVED_MAX: usize = 512;
 
 impl Store {
     /// Returns a page of the keys of one namespace and kind that start with `prefix` and come after `after`. The page has at most `limit`
@@ -168,9 +170,10 @@ impl Store {
     /// [`ReadError::Disk`] and [`ReadError::Closed`].
     pub fn log_after(&self, after: Sequence, count_max: usize) -> Result<LogPage, ReadError> {
         let first = LogPage { through: after, ..LogPage::default() };
+        let expected = count_max.min(self.stats().last_sequence.0.saturating_sub(after.0) as usize);
         let after = after.0.to_be_bytes();
         self.shared.read(|layers| {
-            let mut page = first.clone();
+            let mut page = LogPage { operations: Vec::with_capacity(expected.min(LOG_PAGE_RESERVED_MAX)), ..first.clone() };
             let rows = layers.range(RowTable::Log, (Bound::Excluded(&after), Bound::Unbounded)).map_err(|error| self.disk_error(&error))?;
             for row in rows.take(count_max) {
                 let (sequence, sealed) = row.map_err(|error| self.disk_error(&error))?;

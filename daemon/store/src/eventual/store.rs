@@ -194,7 +194,7 @@ impl Store {
         if self.shared.cache.spill.spilled_through().is_none() {
             return Ok(None);
         }
-        self.shared.read(|layers| super::cache::spill::find(layers.view(None), slot, name).map_err(|error| self.disk_error(&error)))
+        self.shared.read(|layers| self.shared.cache.find_spilled(layers.view(None), slot, name).map_err(|error| self.disk_error(&error)))
     }
 
     /// Returns the causal dependencies of a key's record (E9) without decoding its state, which takes milliseconds for a large set.

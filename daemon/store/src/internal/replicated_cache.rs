@@ -7,9 +7,10 @@ use isochrone_replica::SlotDigest;
 
 use super::{CacheCut, CacheHost, CachedKey, KeyTag, UseReport};
 use crate::eventual::cache::SweepFilter;
+use crate::eventual::cached_read::{PREFETCH_KEYS, PrefetchList};
 use crate::eventual::losses::CLEAN_SHUTDOWN;
 use crate::eventual::memory::BorrowedName;
-use crate::{BucketPage, Page, ReadError, Store, WriteError, WriteSet};
+use crate::{BucketPage, Logged, Page, ReadError, Store, WriteError, WriteSet};
 
 /// The cache of a store, as one replica among several.
 pub trait ReplicatedCache {
@@ -42,6 +43,12 @@ pub trait ReplicatedCache {
 
     /// Like [`Store::scan_slot`], for the live entries with contents from up to `through`. It may return others too.
     fn scan_cache(&self, slot: Slot, after: Option<&(Namespace, Kind, Key)>, bytes_max: usize, through: Hlc) -> Page;
+
+    /// Whether so many writes wait for the committer that peers must not add more (C7).
+    fn is_backlogged(&self) -> bool;
+
+    /// Loads the entries of the first operations into the processor's cache. Returns how many it has covered.
+    fn prefetch_logged(&self, operations: &[Logged]) -> usize;
 
     /// Whether a slot may have records, including spilled ones.
     fn may_have_records(&self, slot: Slot) -> bool;
@@ -126,6 +133,17 @@ impl ReplicatedCache for Store {
 
     fn scan_cache(&self, slot: Slot, after: Option<&(Namespace, Kind, Key)>, bytes_max: usize, through: Hlc) -> Page {
         self.shared.cache.scan(slot, after, bytes_max, Some(SweepFilter { now: WallMicros(0), all_through: &|_| through }))
+    }
+
+    fn is_backlogged(&self) -> bool {
+        self.shared.cache.is_backlogged()
+    }
+
+    fn prefetch_logged(&self, operations: &[Logged]) -> usize {
+        let first = operations.iter().take(PREFETCH_KEYS);
+        let names: PrefetchList<_> = first.map(|next| (next.slot, BorrowedName::new(&next.ns, next.kind, next.key.as_bytes()))).collect();
+        self.shared.cache.prefetch(&names);
+        names.len()
     }
 
     fn may_have_records(&self, slot: Slot) -> bool {

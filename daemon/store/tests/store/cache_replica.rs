@@ -22,14 +22,20 @@ struct Replica {
 
 impl CacheHost for Replica {
     fn conditions(&self) -> Option<ClusterConditions> {
-        Some(ClusterConditions { form: EvictionForm::Record, spilled_bytes_max: self.spilled_bytes_max, ..ClusterConditions::default() })
+        Some(ClusterConditions {
+            form: EvictionForm::Record,
+            unreachable: vec![isochrone_ident::NodeId(9)],
+            spilled_bytes_max: self.spilled_bytes_max,
+            ..ClusterConditions::default()
+        })
     }
 
     fn role(&self, _: &Namespace, _: Slot, _: &ClusterConditions) -> KeyRole {
         KeyRole::Replica { decides: true, may_drop_bytes: false }
     }
 
-    fn issue(&self, _: Hlc) -> Option<Version> {
+    fn issue(&self, after: Hlc) -> Option<Version> {
+        self.clock.fetch_max(after.0 + 1, Ordering::Relaxed);
         Some(version(self.clock.fetch_add(1, Ordering::Relaxed)))
     }
 
@@ -103,6 +109,56 @@ fn c11_past_their_bound_evictions_leave_their_keys_in_a_filter() {
         world.disk.crash(1);
         let store = open(&world, 16 << 10).await;
         assert!(store.forgotten_through().is_some() && forgotten.iter().all(|hlc| matches(&store, *hlc)));
+    });
+}
+
+#[test]
+fn c11_a_key_that_is_spilled_again_has_only_its_latest_eviction() {
+    run_paused(async {
+        let world = World::default();
+        let store = open(&world, 1 << 20).await;
+        write(&store, 1..3_000).await;
+        cache(&store, "k1", live(2 * FIRST_EVICTION, vec![0; 1000])).await;
+        write(&store, 3_000..5_000).await;
+        let check = |store: &Store| {
+            let record = read(store, "cache", "k1").expect("an eviction");
+            assert_eq!(evicted_through(&record), Some(Hlc(2 * FIRST_EVICTION)));
+            let page = store.scan_all_buckets(slot_of(b"k1"), &Vec::from_iter(0..=u8::MAX), &|_| true, None, 100).expect("reads");
+            let listed = page.items.iter().filter(|item| item.name.ends_with(b"k1")).map(|item| item.version);
+            assert_eq!(Vec::from_iter(listed), [record.version]);
+        };
+        check(&store);
+        world.disk.crash(1);
+        check(&open(&world, 1 << 20).await);
+    });
+}
+
+#[test]
+fn c11_spilling_writes_no_more_to_the_disk_as_the_absence_goes_on() {
+    run_paused(async {
+        let world = World::default();
+        let store = open(&world, 8 << 20).await;
+        let mut written = Vec::new();
+        for round in 0..4 {
+            let before = world.disk.written_bytes();
+            write(&store, 1 + 15_000 * round..1 + 15_000 * (round + 1)).await;
+            written.push(world.disk.written_bytes() - before);
+        }
+        assert!(is_evicted(&store, 1) && written[3] < written[0] * 5 / 4, "{written:?}");
+    });
+}
+
+#[test]
+fn c11_evictions_that_a_full_disk_cannot_hold_leave_their_keys_in_the_filter() {
+    run_paused(async {
+        let world = World::default();
+        let store = open(&world, u64::MAX).await;
+        write(&store, 1..1_000).await;
+        world.disk.set_capacity(Some(world.disk.used_bytes()));
+        write(&store, 1_000..4_000).await;
+        let forgotten = Vec::from_iter((1..3_900).filter(|hlc| !is_evicted(&store, *hlc)));
+        assert!(store.forgotten_through().is_some() && !forgotten.is_empty());
+        assert!(forgotten.iter().all(|hlc| store.may_have_forgotten(&ns("cache"), format!("k{hlc}").as_bytes(), false)));
     });
 }
 

@@ -26,6 +26,7 @@ impl StateExchange {
         }
         let made = self.local.stamps.issue_after(latest);
         let placed = |((ns, kind, key), named): (RecordName, Hlc)| {
+            tracing::trace!(%key, "evicting a key that has lost contents");
             let write = Write::Merge(eviction(kind, named, made));
             Placed { slot: ClusterView::slot(&ns, key.as_bytes()), ns, kind, key, write, evictable: true }
         };
@@ -44,6 +45,9 @@ fn times_of(item: &ReplicationItem, sender: NodeId) -> Option<[Hlc; 2]> {
 
 /// Joins consecutive evictions in one namespace into one item.
 pub(crate) fn pack(items: Vec<ReplicationItem>, sender: NodeId) -> Vec<ReplicationItem> {
+    if !items.iter().any(|item| times_of(item, sender).is_some()) {
+        return items;
+    }
     let mut packed: Vec<ReplicationItem> = Vec::with_capacity(items.len());
     let mut previous: Option<(Key, [Hlc; 2])> = None;
     for item in items {
@@ -70,7 +74,11 @@ pub(crate) fn pack(items: Vec<ReplicationItem>, sender: NodeId) -> Vec<Replicati
 
 /// Reverses [`pack`].
 pub(crate) fn unpack(packed: Vec<ReplicationItem>, sender: NodeId) -> Result<Vec<ReplicationItem>, ExchangeError> {
-    let mut items = Vec::with_capacity(2 * packed.len());
+    if !packed.iter().any(|item| matches!(item.what, ItemBody::Evictions(_))) {
+        return Ok(packed);
+    }
+    let count: usize = packed.iter().map(|item| if let ItemBody::Evictions(list) = &item.what { list.len() } else { 1 }).sum();
+    let mut items = Vec::with_capacity(count.min(PACKED_MAX));
     for item in packed {
         let ItemBody::Evictions(list) = &item.what else {
             items.push(item);

@@ -111,14 +111,17 @@ impl OperationLog {
         lock(&self.uses.queues).by_peer.remove(&peer).unwrap_or_default()
     }
 
-    /// Every key of `peer` that is known here to have been used. It needs them after a restart, a partition or a move.
-    pub(crate) fn all_uses(&self, peer: NodeId) -> BTreeMap<UseReport, Vec<KeyTag>> {
+    /// Every key of `peer` that is known here to have been used. It needs all after a restart or a partition, and in a move those of
+    /// the slots that it gains. It knows the others better: credits are spent only where the cache is full.
+    pub(crate) fn all_uses(&self, peer: NodeId, only_gained: bool) -> BTreeMap<UseReport, Vec<KeyTag>> {
         let mut reports: BTreeMap<UseReport, Vec<KeyTag>> = BTreeMap::new();
         if self.store.turnover().1 == 0 || self.local.options.has_planted_bug(Mutation::KeepUsesLocal) {
             return reports;
         }
         let view = self.local.view.load();
-        let slots = Slot::all().filter(|slot| replicas_of(&view, *slot).any(|replica| replica == peer));
+        let slots = Slot::all().filter(|slot| {
+            if only_gained { view.joiners(*slot).contains(&peer) } else { replicas_of(&view, *slot).any(|replica| replica == peer) }
+        });
         for (report, tag) in slots.flat_map(|slot| self.store.used_keys(slot)) {
             reports.entry(report).or_default().push(tag);
         }

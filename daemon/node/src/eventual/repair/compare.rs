@@ -288,6 +288,16 @@ impl AntiEntropy {
             if flush.is_some_and(|flush| one.mine.into_iter().chain(one.theirs).all(|item| item.version < flush)) {
                 continue;
             }
+            // Nor is it that one of them has dropped the contents of an expired value (C7).
+            let has_expired = |item: &Item| item.gone_at.is_some_and(|at| at < basis.now);
+            if let (Kind::Value, Some(mine), Some(theirs)) = (kind, one.mine, one.theirs)
+                && mine.version == theirs.version
+                && mine.gone_at != theirs.gone_at
+                && has_expired(mine)
+                && has_expired(theirs)
+            {
+                continue;
+            }
             let verdict = basis.judge(one, kind, |version| arrived.has(version));
             tracing::trace!(peer = %comparison.peer, ?one, ?verdict, "a key differs");
             match verdict {

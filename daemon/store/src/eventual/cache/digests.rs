@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Cache;
 use super::entries::{EntryFlags, SlotEntries, second_of};
-use super::spill::{self, SpilledRecord};
+use super::spilled_rows::SpilledRecord;
 use crate::eventual::layers::RowLayers;
 use crate::eventual::memory::BorrowedName;
 
@@ -73,7 +73,7 @@ impl Cache {
         counts: &dyn Fn(&Namespace) -> bool,
         mut visit: impl FnMut(BorrowedName<'_>, &SpilledRecord<'_>),
     ) -> Result<(), redb::Error> {
-        spill::visit_slot(layers, slot, |name, spilled| {
+        self.visit_spilled_rows(layers, slot, |name, spilled| {
             if name.namespace().is_some_and(|ns| counts(&ns)) && self.lock(slot).intact(name).is_none() {
                 visit(name, spilled);
             }

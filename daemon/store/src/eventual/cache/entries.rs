@@ -16,7 +16,7 @@ use super::uses::Credits;
 use super::uses::UseReport;
 use crate::codec::{StoredRecord, encode_into};
 use crate::eventual::cached_read::touch;
-use crate::eventual::memory::{BorrowedName, CopyArena, CopyHandle, reserve_one};
+use crate::eventual::memory::{BorrowedName, CopyArena, CopyHandle, PlainValue, reserve_one};
 
 /// The number of tags compared at a time.
 const TAGS_AT_ONCE: usize = 32;
@@ -126,6 +126,19 @@ pub(super) fn second_of(time: WallMicros) -> u32 {
     u32::try_from(time.millis() / 1000).unwrap_or(NEVER)
 }
 
+/// The first position with this tag that `is_it` accepts.
+pub(super) fn find_tag(tags: &[u16], tag: u16, is_it: impl Fn(usize) -> bool) -> Option<usize> {
+    for (group, tags) in tags.chunks(TAGS_AT_ONCE).enumerate() {
+        // Compare a whole group without exiting early, so that the loop vectorizes.
+        if tags.iter().fold(false, |has_it, held| has_it | (*held == tag))
+            && let Some((position, _)) = (group * TAGS_AT_ONCE..).zip(tags).find(|(position, held)| **held == tag && is_it(*position))
+        {
+            return Some(position);
+        }
+    }
+    None
+}
+
 /// Refers to an entry for as long as it exists. A ticket that outlives its entry almost always refers to none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Ticket {
@@ -211,15 +224,7 @@ impl SlotEntries {
     }
 
     fn find_by_tag(&self, tag: u16, is_it: impl Fn(usize) -> bool) -> Option<usize> {
-        for (group, tags) in self.tags.chunks(TAGS_AT_ONCE).enumerate() {
-            // Compare a whole group without exiting early, so that the loop vectorizes.
-            if tags.iter().fold(false, |has_it, held| has_it | (*held == tag))
-                && let Some((position, _)) = (group * TAGS_AT_ONCE..).zip(tags).find(|(position, held)| **held == tag && is_it(*position))
-            {
-                return Some(position);
-            }
-        }
-        None
+        find_tag(&self.tags, tag, is_it)
     }
 
     /// Starts the loads that a lookup would otherwise make one after another.
@@ -227,6 +232,13 @@ impl SlotEntries {
         touch([self.copies.first().copied(), self.copies.last().copied()]);
         self.arena.prefetch();
         touch([self.tags.first().copied(), self.tags.get(self.tags.len() / 2).copied(), self.tags.last().copied()]);
+    }
+
+    /// Starts the further loads that a change makes.
+    pub(super) fn prefetch_for_change(&self) {
+        touch([self.states.last().map(|state| state.flags)]);
+        touch([(self.usage.keys, self.usage.remote_cost, self.early_uses.len(), self.outdated.len())]);
+        self.arena.prefetch_holes();
     }
 
     /// The entry that a lookup would compare first.
@@ -290,7 +302,7 @@ impl SlotEntries {
         if !self.has(position, EntryFlags::FLUSHED) {
             return None;
         }
-        parse_placeholder(&self.copy_at(position)?)
+        parse_placeholder(self.arena.plain_value(self.copies[position])?)
     }
 
     pub(super) fn head_at(&self, position: usize) -> Option<EntryHead> {
@@ -341,6 +353,11 @@ impl SlotEntries {
 
     pub(super) fn has(&self, position: usize, flag: EntryFlags) -> bool {
         self.states[position].flags.has(flag)
+    }
+
+    /// Whether the memory tier may have a copy of the entry, or of its absence.
+    pub(super) fn may_be_in_memory_tier(&self, position: usize) -> bool {
+        self.has(position, EntryFlags::READ) || self.has(position, EntryFlags::DAMAGED)
     }
 
     pub(super) fn states(&self) -> &[EntryState] {
@@ -556,11 +573,10 @@ fn placeholder(FlushedEntry { head, location, touch }: &FlushedEntry) -> Record 
     Record::live(head.version, Live { value: value.into(), content_type: None, expires_at: head.expires_at })
 }
 
-fn parse_placeholder(record: &Record) -> Option<FlushedEntry> {
-    let State::Live(live) = &record.state else { return None };
-    let ((is_live, value_bytes, oldest, location), touch) = postcard::take_from_bytes(&live.value).ok()?;
-    let head = EntryHead { version: record.version, is_live, expires_at: live.expires_at, value_bytes, oldest };
-    Some(FlushedEntry { head, location, touch: live.value.slice_ref(touch) })
+fn parse_placeholder(PlainValue { version, expires_at, bytes }: PlainValue<'_>) -> Option<FlushedEntry> {
+    let ((is_live, value_bytes, oldest, location), touch) = postcard::take_from_bytes(bytes).ok()?;
+    let head = EntryHead { version, is_live, expires_at, value_bytes, oldest };
+    Some(FlushedEntry { head, location, touch: Bytes::copy_from_slice(touch) })
 }
 
 #[cfg(test)]

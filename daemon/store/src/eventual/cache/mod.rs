@@ -31,7 +31,8 @@ mod namespaces;
 mod pending;
 mod policies;
 mod reads;
-pub(crate) mod spill;
+mod spill;
+pub(crate) mod spilled_rows;
 mod touch;
 mod usage;
 mod uses;
@@ -68,11 +69,14 @@ use policies::CachePolicies;
 pub use policies::CachePolicy;
 pub(crate) use reads::{CachedRecord, SweepFilter};
 use spill::SpillMarks;
+use spilled_rows::SpillIndex;
 use usage::{CacheUsage, UsageTotals};
 pub use uses::{CachedKey, KeyTag, UseReport};
 
 /// The maximum number of pending writes. Above it, writers must commit normally.
 const PENDING_MAX: usize = 1 << 16;
+/// Above this many, replication waits, so that it leaves the rest to clients (C7).
+const BACKLOG_MAX: usize = PENDING_MAX / 8;
 
 pub(crate) struct Cache {
     slots: Box<[Mutex<SlotEntries>]>,
@@ -88,6 +92,7 @@ pub(crate) struct Cache {
     memory: Arc<MemoryTier>,
     pub(crate) losses: CacheLosses,
     pub(crate) spill: SpillMarks,
+    pub(crate) spill_index: SpillIndex,
     pub(crate) host: OnceLock<Box<dyn CacheHost>>,
     /// The entries that were evicted before their deadline, here or by another replica.
     pub(crate) evictions: Mutex<BTreeMap<Namespace, u64>>,
@@ -128,6 +133,7 @@ impl Cache {
             memory,
             losses: CacheLosses::default(),
             spill: SpillMarks::default(),
+            spill_index: SpillIndex::default(),
             host: OnceLock::new(),
             evictions: Mutex::default(),
             admitted: AtomicU64::new(0),
@@ -184,8 +190,8 @@ impl Cache {
     }
 
     fn dirty_bytes_max(&self, usage: &CacheUsage) -> u64 {
-        self.memory_bytes_max.saturating_sub(usage.resident_bytes() + usage.tombstone_bytes + self.memory.withheld()) / 100
-            * self.write_back_percent
+        let record_bytes = usage.tombstone_bytes + self.spill_index.memory_bytes();
+        self.memory_bytes_max.saturating_sub(usage.resident_bytes() + record_bytes + self.memory.withheld()) / 100 * self.write_back_percent
     }
 
     /// Whether entries must be flushed to admit new ones.
@@ -196,7 +202,7 @@ impl Cache {
 
     /// Takes the cache's memory from the memory tier's budget.
     fn borrow_memory(&self) {
-        self.memory.lend(self.usage().memory_bytes());
+        self.memory.lend(self.usage().memory_bytes() + self.spill_index.memory_bytes());
     }
 
     /// Sets whether the WAL accepts writes.
@@ -250,6 +256,10 @@ impl Cache {
         }
     }
 
+    pub(crate) fn is_backlogged(&self) -> bool {
+        self.is_open.load(Ordering::Relaxed) && self.pending.len() > BACKLOG_MAX
+    }
+
     /// Whether a direct write of this size is accepted.
     pub(crate) fn has_capacity_for(&self, bytes: u64) -> bool {
         let usage = self.usage();
@@ -271,14 +281,19 @@ impl Cache {
             let may_be_spilled = |hlc| !replaces(record, Version { hlc, ..record.version });
             let merged = if held.is_none() && self.spill.spilled_through().is_some_and(may_be_spilled) {
                 let Some(layers) = layers else { return false };
-                let spilled = spill::find(layers.view(None), slot, name).inspect_err(|_| self.losses.record());
-                Some(MergedWrite::of(spilled.ok().flatten().as_ref(), record))
+                let spilled = self.find_spilled(layers.view(None), slot, name).inspect_err(|_| self.losses.record()).ok().flatten();
+                let merged = MergedWrite::of(spilled.as_ref(), record);
+                // A backlog repeats most evictions, and each would be spilled again.
+                let is_known = !is_unlogged && evicted_through(record).is_some() && spilled.as_ref() == Some(&*merged.record);
+                (!is_known).then_some(merged)
             } else {
                 self.merge_with_held(slot, entries, held, record, includes)
             };
             let Some(MergedWrite { record, has_evicted_edits }) = merged else { return true };
             let before = entries.usage().memory_bytes();
-            self.memory.invalidate(name);
+            if held.is_none_or(|position| entries.may_be_in_memory_tier(position)) {
+                self.memory.invalidate(name);
+            }
             self.count_if_eviction(entries, held, &record);
             let Some(position) = entries.put_dirty(held, name, &record) else { return true };
             let state = entries.state_mut(position);

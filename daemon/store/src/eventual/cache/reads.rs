@@ -144,7 +144,15 @@ impl Cache {
     /// Prefetches the entries of the first tickets.
     pub(super) fn prefetch_tickets<'t>(&self, tickets: impl IntoIterator<Item = &'t Ticket>) {
         let tags: PrefetchList<_> = tickets.into_iter().take(PREFETCH_KEYS).map(|ticket| (ticket.slot, ticket.tag)).collect();
-        self.prefetch_with(&tags, |entries, tag| entries.likely_position(*tag));
+        self.prefetch_for_change(&tags);
+    }
+
+    /// Prefetches the entries with these tags, or the places where they would be inserted.
+    pub(crate) fn prefetch_for_change(&self, tags: &[(Slot, u16)]) {
+        self.prefetch_with(tags, |entries, tag| {
+            entries.prefetch_for_change();
+            entries.likely_position(*tag)
+        });
     }
 
     /// Prefetches one entry in each of some slots.

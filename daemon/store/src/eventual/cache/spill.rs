@@ -4,95 +4,17 @@
 //!   in memory ──it is full──> spilled: a row of the `facts` table ──past their bound──> forgotten: a few bits in a filter
 //!       └──────────────────────────────┴── settled ──> collected
 //! ```
-//!
-//! An entry of the cache hides its key's row, and includes it.
 
-use std::ops::Bound::{Excluded, Included};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
-use isochrone_ident::{Hlc, Slot, lock};
-use isochrone_replica::internal::{cache_hash, evicted_through};
-use isochrone_replica::{Causes, Record};
-use serde::{Deserialize, Serialize};
+use isochrone_ident::{Hlc, lock};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
-use super::digests::short_hash;
-use crate::codec::{StoredRecord, slot_range, unseal};
-use crate::eventual::layers::{RowLayers, RowView};
 use crate::eventual::memory::BorrowedName;
-use crate::eventual::tables::RowTable;
 
-/// A row key is this prefix, followed by that of a record. It sorts before the cache's other rows, which a start reads.
-pub(crate) const PREFIX: &[u8] = b"\xffdead";
-/// The row of the [`SpillTotals`]. It follows all records.
-pub(crate) const TOTALS_ROW: &[u8] = b"\xffdead\xff";
 /// The filter has 4 MiB. With four million keys in it, 2 % of all others match too.
 const FILTER_WORDS: usize = 1 << 19;
-
-/// The body of a row.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct SpilledRecord<'a> {
-    pub(super) hash: u32,
-    /// Whether it may be the delete of a key that is never evicted. It is then kept past the bound.
-    pub(crate) is_pinned: bool,
-    causes: Option<Arc<Causes>>,
-    #[serde(borrow)]
-    pub(crate) stored: StoredRecord<'a>,
-}
-
-impl<'a> SpilledRecord<'a> {
-    pub(crate) fn of(record: &'a Record, evicts_only_expiring: bool) -> Self {
-        let has_deadline = record.as_object().map_or_else(|| record.expires_at(), |object| object.deadline()).is_some();
-        Self {
-            hash: short_hash(cache_hash(record)),
-            is_pinned: evicts_only_expiring && !has_deadline && evicted_through(record).is_none(),
-            causes: record.causes.clone(),
-            stored: StoredRecord::of(record, None),
-        }
-    }
-}
-
-/// This is part of the on-disk format.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SpillTotals {
-    pub(crate) rows: u64,
-    /// The size of the rows that are not pinned, and a lower bound on their times.
-    pub(crate) bytes: u64,
-    pub(crate) oldest: Hlc,
-    pub(crate) latest: Hlc,
-    pub(crate) forgotten_through: Hlc,
-}
-
-impl SpillTotals {
-    pub(crate) fn read(layers: &RowLayers) -> Result<Self, redb::Error> {
-        let row = layers.get(RowTable::Facts, TOTALS_ROW)?;
-        Ok(row.and_then(|row| unseal(TOTALS_ROW, row.value()).ok()).unwrap_or_default())
-    }
-}
-
-pub(crate) fn find(view: RowView<'_>, slot: Slot, name: BorrowedName<'_>) -> Result<Option<Record>, redb::Error> {
-    let row = [PREFIX, &slot.number().to_be_bytes(), name.ns, &[name.kind], name.key].concat();
-    let Some(sealed) = view.get(RowTable::Facts, &row)? else { return Ok(None) };
-    let spilled = unseal::<SpilledRecord<'_>>(&row, sealed.value());
-    Ok(spilled.and_then(|spilled| Ok(spilled.stored.to_record()?.caused_by(spilled.causes))).ok())
-}
-
-pub(super) fn visit_slot(
-    layers: &RowLayers,
-    slot: Slot,
-    mut visit: impl FnMut(BorrowedName<'_>, &SpilledRecord<'_>),
-) -> Result<(), redb::Error> {
-    let (first, end) = slot_range(slot);
-    let [first, end] = [first, end].map(|bound| [PREFIX, &bound].concat());
-    for row in layers.range(RowTable::Facts, (Included(&first), Excluded(&end)))? {
-        let (row, sealed) = row?;
-        if let (Some(name), Ok(spilled)) = (BorrowedName::of_row(&row.value()[PREFIX.len()..]), unseal(row.value(), sealed.value())) {
-            visit(name, &spilled);
-        }
-    }
-    Ok(())
-}
 
 /// The times up to which records have left memory in each way. Raise one before they do.
 #[derive(Default)]

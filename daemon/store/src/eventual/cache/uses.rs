@@ -35,30 +35,45 @@ impl KeyTag {
 /// How many passes of the eviction policy an entry survives for its uses here, and for those that all replicas learn of.
 ///
 /// A report stands for any number of reads, and the next one may take several passes. So each one doubles the second count.
+///
+/// A replica that gains slots or catches up can make dozens of passes at once. So an entry that has reached the maximum is *hot*: it spends
+/// its local credits slowly, and one report restores the others.
+///
+/// ```text
+///   hot (1 bit) | shared credits plus one, or 0 if it was never used (5 bits) | local credits (2 bits)
+/// ```
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Credits(u8);
 
 impl Credits {
     const LOCAL_MAX: u8 = 3;
-    const SHARED_MAX: u8 = 31;
-    const WAS_USED: u8 = 1 << 7;
+    const SHARED_MAX: u8 = 30;
+    const HOT: u8 = 1 << 7;
+    const SHARED_PER_LOCAL: u8 = Self::SHARED_MAX / Self::LOCAL_MAX;
 
     pub(super) const fn local(self) -> u8 {
         self.0 & Self::LOCAL_MAX
     }
 
     pub(super) const fn shared(self) -> u8 {
-        self.0 >> 2 & Self::SHARED_MAX
+        ((self.0 & !Self::HOT) >> 2).saturating_sub(1)
     }
 
     /// Whether the entry has ever had one.
     pub(super) const fn was_used(self) -> bool {
-        self.0 & Self::WAS_USED != 0
+        self.0 != 0
+    }
+
+    const fn is_hot(self) -> bool {
+        self.0 & Self::HOT != 0
     }
 
     fn set(&mut self, local: u8, shared: u8) {
-        let was_used = if local > 0 || shared > 0 { Self::WAS_USED } else { self.0 & Self::WAS_USED };
-        self.0 = was_used | shared.min(Self::SHARED_MAX) << 2 | local.min(Self::LOCAL_MAX);
+        if local == 0 && shared == 0 && !self.was_used() {
+            return;
+        }
+        let hot = if shared >= Self::SHARED_MAX || self.is_hot() { Self::HOT } else { 0 };
+        self.0 = hot | (shared.min(Self::SHARED_MAX) + 1) << 2 | local.min(Self::LOCAL_MAX);
     }
 
     pub(super) fn add_local(&mut self, uses: u8) {
@@ -66,15 +81,26 @@ impl Credits {
     }
 
     pub(super) fn add_shared(&mut self, report: UseReport) {
-        let shared = match report {
-            UseReport::Used => 2 * self.shared() + 1,
-            UseReport::Credits(credits) => self.shared().max(credits),
-        };
-        self.set(self.local(), shared);
+        match report {
+            UseReport::Used if self.is_hot() => self.set(self.local(), Self::SHARED_MAX),
+            UseReport::Used => self.set(self.local(), 2 * self.shared() + 1),
+            // This daemon has not been serving the key, so the uses may be those of its own region.
+            UseReport::Credits(credits) => self.set(self.local().max(credits.div_ceil(Self::SHARED_PER_LOCAL)), self.shared().max(credits)),
+        }
+    }
+
+    /// What another replica is told. A hot entry that was used recently becomes hot there too.
+    fn reported(self) -> u8 {
+        if self.is_hot() && self.shared() > Self::SHARED_MAX - Self::SHARED_PER_LOCAL {
+            return Self::SHARED_MAX;
+        }
+        self.shared().max(self.local()).max(1)
     }
 
     pub(super) fn spend(&mut self) {
-        self.set(self.local().saturating_sub(1), self.shared().saturating_sub(1));
+        let shared = self.shared().saturating_sub(1);
+        let spends_local = !self.is_hot() || shared.is_multiple_of(Self::SHARED_PER_LOCAL);
+        self.set(self.local().saturating_sub(spends_local.into()), shared);
     }
 }
 
@@ -115,8 +141,7 @@ impl Cache {
     pub(crate) fn used_keys(&self, slot: Slot) -> Vec<(UseReport, KeyTag)> {
         let Some(entries) = self.lock_if_used(slot) else { return Vec::new() };
         let used = entries.states().iter().zip(entries.tags()).filter(|(state, _)| state.credits.was_used());
-        let report = |credits: Credits| UseReport::Credits(credits.shared().max(credits.local()).max(1));
-        used.map(|(state, hash)| (report(state.credits), KeyTag::new(slot, *hash))).collect()
+        used.map(|(state, hash)| (UseReport::Credits(state.credits.reported()), KeyTag::new(slot, *hash))).collect()
     }
 
     pub(crate) fn cached_keys(&self, slot: Slot, only: Option<KeyTag>) -> Vec<CachedKey> {
@@ -139,5 +164,41 @@ impl Cache {
         let entries = self.lock_if_used(slot)?;
         let state = entries.states()[entries.position_of(name)?];
         state.is_live().then(|| !state.flags.has(EntryFlags::REMOTE))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn after(reports: &[UseReport], passes: usize) -> Credits {
+        let mut credits = Credits::default();
+        for report in reports {
+            credits.add_shared(*report);
+        }
+        for _ in 0..passes {
+            credits.spend();
+        }
+        credits
+    }
+
+    #[test]
+    fn c9_one_report_restores_a_hot_entry_after_a_burst_of_passes() {
+        for (reports, expected) in [(4, 1), (5, Credits::SHARED_MAX)] {
+            let mut credits = after(&vec![UseReport::Used; reports], 30);
+            assert!(credits.was_used() && credits.shared() == 0);
+            credits.add_shared(UseReport::Used);
+            assert_eq!(credits.shared(), expected);
+        }
+        assert!(!after(&[], 1).was_used());
+    }
+
+    #[test]
+    fn c8_a_new_replica_keeps_the_bytes_of_a_hot_entry_longer_than_others() {
+        let passes_with_bytes = |reports| {
+            let handed_over = UseReport::Credits(after(&vec![UseReport::Used; reports], 1).reported());
+            (0..).find(|passes| after(&[handed_over], *passes).local() == 0)
+        };
+        assert_eq!([3, 5].map(passes_with_bytes), [Some(1), Some(30)]);
     }
 }

@@ -408,8 +408,8 @@ impl EventualCommitter {
         work.limit_disk_bytes(inputs.disk_bytes);
         work.set_facts(&batch.facts);
         let last_registered = batch.claimed.iter().filter_map(|claimed| work.register(&claimed.pending, claimed.value?)).max();
-        let is_spilling = work.spill(&batch.to_spill, self.keeper.spilled_bytes_max())?;
         let results = batch.jobs.iter().map(|job| job.apply(&mut work, &self.shared)).collect::<Result<_, _>>()?;
+        let is_spilling = work.spill(&batch.to_spill, self.keeper.spilled_bytes_max())?;
         let needs_cleanup = work.clean_up(inputs.trim_through, inputs.now)? || is_spilling;
         if inputs.should_migrate {
             work.migrate()?;
@@ -451,13 +451,15 @@ impl EventualCommitter {
 
     /// Persists a batch, makes it visible, and waits for the simulated sync latency.
     async fn finish(&mut self, changes: CommitChanges, sync: bool) -> Result<(), StorageFailure> {
-        let CommitChanges { batch, ledger, fronts, slots, touched, registered, mut staged, differences, recount, decoded } = changes;
+        let CommitChanges { batch, ledger, fronts, slots, touched, registered, mut staged, spilled, differences, recount, decoded } =
+            changes;
         let (persisted, batch) = self.persist(batch, &mut staged, (&ledger, &slots), &touched, sync).await?;
         self.report_evictions();
         let has_changed = !batch.is_empty();
         if has_changed {
             self.segment_started.get_or_insert_with(Instant::now);
         }
+        self.shared.cache.spill_index.apply(&spilled);
         self.keeper.install(&staged, persisted != BatchPersistence::Unsynced, || {
             if has_changed {
                 self.shared.make_visible(&touched, |layers| layers.fresh.absorb(batch));

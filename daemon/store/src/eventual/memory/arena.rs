@@ -12,7 +12,7 @@ use bytes::BufMut;
 use isochrone_ident::Version;
 use isochrone_replica::Record;
 
-use super::copy::{CopyDictionary, MemoryCopy, WholeCopy, pack};
+use super::copy::{CopyDictionary, MemoryCopy, PlainValue, WholeCopy, pack};
 use super::name::BorrowedName;
 use crate::eventual::cached_read::{PrefetchList, touch};
 
@@ -246,6 +246,11 @@ impl CopyArena {
         self.get(handle).record(&self.dictionary)
     }
 
+    /// Returns a value without copying it, or `None` for any other record.
+    pub(crate) fn plain_value(&self, handle: CopyHandle) -> Option<PlainValue<'_>> {
+        self.get(handle).plain_value(&self.dictionary)
+    }
+
     /// Returns a record's version without unpacking the rest.
     pub(crate) fn version(&self, handle: CopyHandle) -> Option<Version> {
         self.get(handle).version(&self.dictionary)
@@ -255,6 +260,11 @@ impl CopyArena {
     pub(crate) fn prefetch_copies(copies: &[(&Self, &CopyHandle)]) {
         touch(copies.iter().map(|(_, handle)| **handle));
         MemoryCopy::prefetch(&copies.iter().map(|(arena, handle)| arena.get(**handle)).collect::<PrefetchList<_>>());
+    }
+
+    /// Loads what an insertion or a removal needs into the processor's cache.
+    pub(crate) fn prefetch_holes(&self) {
+        touch([self.storage.holes.first().copied(), self.storage.holes.last().copied()]);
     }
 
     /// Loads what every lookup needs into the processor's cache.

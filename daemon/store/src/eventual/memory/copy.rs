@@ -149,6 +149,13 @@ pub(super) fn pack<T>(
     Some(join(&[&head(flags)[..head_bytes], name.key, &[writer], &time, incarnation, &more, value]))
 }
 
+/// A value that is borrowed from its copy.
+pub(crate) struct PlainValue<'a> {
+    pub(crate) version: Version,
+    pub(crate) expires_at: Option<WallMicros>,
+    pub(crate) bytes: &'a [u8],
+}
+
 /// The parts of a packed copy.
 struct CopyParts<'a> {
     flags: u8,
@@ -179,10 +186,16 @@ impl<'a> CopyParts<'a> {
         Some((Version { incarnation: Incarnation(u64::from_le_bytes(*incarnation)), ..version }, rest))
     }
 
-    fn record(&self, dictionary: &CopyDictionary) -> Option<Record> {
+    #[inline]
+    fn fields(&self, dictionary: &CopyDictionary) -> Option<(Version, RareFields<'a>, &'a [u8])> {
         let (version, rest) = self.version(dictionary)?;
         let (more, value) =
             if self.flags & HAS_MORE == 0 { (RareFields::default(), rest) } else { postcard::take_from_bytes(rest).ok()? };
+        Some((version, more, value))
+    }
+
+    fn record(&self, dictionary: &CopyDictionary) -> Option<Record> {
+        let (version, more, value) = self.fields(dictionary)?;
         let record = if self.flags & IS_TOMBSTONE == 0 {
             let (value, content_type) = (Bytes::copy_from_slice(value), more.content_type.map(Arc::from));
             Record::live(version, Live { value, content_type, expires_at: more.expires_at })
@@ -213,6 +226,20 @@ impl<'a> MemoryCopy<'a> {
                 parts if parts.payload.is_empty() => Some(None),
                 parts => parts.record(dictionary).map(Some),
             },
+        }
+    }
+
+    pub(super) fn plain_value(self, dictionary: &CopyDictionary) -> Option<PlainValue<'a>> {
+        match self {
+            Self::Whole(WholeCopy { record, .. }) => {
+                let State::Live(live) = &record.state else { return None };
+                Some(PlainValue { version: record.version, expires_at: live.expires_at, bytes: &live.value })
+            }
+            Self::Packed(bytes) => {
+                let parts = CopyParts::of(bytes).filter(|parts| parts.flags & IS_OBJECT == IS_LIVE)?;
+                let (version, more, bytes) = parts.fields(dictionary)?;
+                Some(PlainValue { version, expires_at: more.expires_at, bytes })
+            }
         }
     }
 

@@ -38,7 +38,7 @@ use isochrone_replica::Record;
 use super::cached_read::{PrefetchList, touch};
 use super::write_set::Changed;
 pub(crate) use arena::{CopyArena, CopyHandle, reserve_one};
-pub(crate) use copy::PACKED_BYTES_MAX;
+pub(crate) use copy::{PACKED_BYTES_MAX, PlainValue};
 use hot_copies::{HotCopies, HotLookup, HotPosition};
 pub(crate) use name::BorrowedName;
 pub(crate) use s3_fifo::GhostNames;

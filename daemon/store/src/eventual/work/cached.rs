@@ -7,7 +7,7 @@ use isochrone_replica::{Record, Sequence};
 use super::rows::HeldRecord;
 use super::{CLEANUP_ROWS_MAX, CommitWork};
 use crate::codec::{StoredOperation, StoredRecord, parse_record_row, slot_of_row};
-use crate::eventual::cache::{CachedRecord, ClaimedValue, PendingWrite, StagedChange, spill};
+use crate::eventual::cache::{CachedRecord, ClaimedValue, PendingWrite, StagedChange};
 use crate::eventual::memory::BorrowedName;
 use crate::eventual::tables::RowTable;
 use crate::eventual::write_set::{Before, Changed};
@@ -42,7 +42,7 @@ impl CommitWork<'_> {
         else {
             return Ok(None);
         };
-        Ok(spill::find(self.view(), slot, name)?.map(HeldRecord::spilled))
+        Ok(self.cache.find_spilled(self.view(), slot, name)?.map(HeldRecord::spilled))
     }
 
     /// Returns the cache's record for `self.row`.

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use self::spilled::RecordToSpill;
 use self::spilled::SpillProgress;
-use super::cache::spill::SpillTotals;
+use super::cache::spilled_rows::{IndexChange, SpillTotals};
 use super::cache::{Cache, PendingFacts, StagedChanges};
 use super::digests::{BucketDifference, DigestCounting};
 use super::layers::{RowLayer, RowLayers, RowView};
@@ -75,6 +75,7 @@ pub(crate) struct CommitWork<'t> {
     cache: &'t Cache,
     formats: AllowedFormats,
     staged: StagedChanges,
+    spilled: Vec<IndexChange>,
     counting: &'t DigestCounting,
     differences: Vec<BucketDifference>,
     recount: BTreeSet<Slot>,
@@ -134,6 +135,7 @@ pub(crate) struct CommitChanges {
     /// Keys that were written directly. They are reported to the observer, but not invalidated.
     pub(crate) registered: Vec<Changed>,
     pub(crate) staged: StagedChanges,
+    pub(crate) spilled: Vec<IndexChange>,
     /// The changes to the digests (E6).
     pub(crate) differences: Vec<BucketDifference>,
     /// Slots whose digests must be rebuilt afterwards.
@@ -165,6 +167,7 @@ impl<'t> CommitWork<'t> {
             cache: &shared.cache,
             formats,
             staged: StagedChanges::new(),
+            spilled: Vec::new(),
             counting,
             differences: Vec::new(),
             recount: BTreeSet::new(),
@@ -323,8 +326,10 @@ impl<'t> CommitWork<'t> {
     /// Writes the facts and returns the changes. The committer writes the totals, into every frame and into each checkpoint.
     pub(crate) fn finish(mut self) -> CommitChanges {
         self.write_facts();
-        let Self { batch, ledger, fronts, changed_slots: slots, touched, registered, staged, differences, recount, decoded, .. } = self;
-        CommitChanges { batch, ledger, fronts, slots, touched, registered, staged, differences, recount, decoded }
+        let Self {
+            batch, ledger, fronts, changed_slots: slots, touched, registered, staged, spilled, differences, recount, decoded, ..
+        } = self;
+        CommitChanges { batch, ledger, fronts, slots, touched, registered, staged, spilled, differences, recount, decoded }
     }
 }
 

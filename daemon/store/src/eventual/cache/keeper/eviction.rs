@@ -19,6 +19,8 @@ use crate::eventual::job::CommitListener;
 
 /// The fullness at which a replica begins to evict.
 const EARLY_FULLNESS: f64 = 1.0 - 1.0 / 32.0;
+/// It does so in bursts of this much, whose evictions share their commits and packets.
+const BURST_FULLNESS: f64 = 1.0 / 256.0;
 /// The fullness up to which a starting daemon waits.
 const STARTING_FULLNESS_MAX: f64 = 1.0 + 1.0 / 8.0;
 
@@ -30,7 +32,7 @@ pub(crate) struct Evictions {
     pub(crate) without_bytes: Vec<Changed>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Pressure {
     Early,
     Full,
@@ -54,7 +56,8 @@ impl CacheKeeper {
         } else if without(0) > 1.0 {
             return Some(Pressure::Full);
         }
-        (self.form() == Some(EvictionForm::Record) && without(usage.condemned_cost) > EARLY_FULLNESS).then_some(Pressure::Early)
+        let fullness_max = if self.is_in_burst { EARLY_FULLNESS - BURST_FULLNESS } else { EARLY_FULLNESS };
+        (self.form() == Some(EvictionForm::Record) && without(usage.condemned_cost) > fullness_max).then_some(Pressure::Early)
     }
 
     /// Examines candidates while the cache is too full. Returns whether `steps` were too few.
@@ -65,7 +68,9 @@ impl CacheKeeper {
             self.queues.release_spared();
         }
         for step in 0..steps {
-            let Some(pressure) = self.pressure() else { return false };
+            let pressure = self.pressure();
+            self.is_in_burst = pressure.is_some();
+            let Some(pressure) = pressure else { return false };
             if step.is_multiple_of(PREFETCH_KEYS) {
                 self.queues.prefetch(&cache);
             }
@@ -118,6 +123,8 @@ impl CacheKeeper {
         state.credits.add_local(hits);
         let credits = state.credits;
         state.credits.spend();
+        let key = || entries.name_at(position).key.escape_ascii();
+        tracing::trace!(key = %key(), ?candidate, ?pressure, decides, local = credits.local(), shared = credits.shared(), "examining a key");
         if !credits.was_used() && candidate == Candidate::Queued {
             self.queues.keep_ghost(&self.cache, entries, position);
         }
@@ -179,6 +186,7 @@ impl CacheKeeper {
             }
             self.evicted.expired.push(changed);
         } else {
+            tracing::trace!(key = %changed.key, "evicting a key");
             self.cache.count_eviction(&changed.ns);
             self.evict_everywhere(changed, entries, position);
         }
@@ -238,15 +246,16 @@ impl CacheKeeper {
 
     /// Gives an entry a smaller record.
     pub(super) fn replace_entry(&mut self, slot: Slot, entries: &mut SlotEntries, position: usize, record: &Record) {
-        let mut name_bytes = Vec::new();
-        let name = entries.name_at(position).copy_into(&mut name_bytes);
-        self.cache.memory.invalidate(name);
+        let name = entries.name_at(position).copy_into(&mut self.name_bytes);
+        if entries.may_be_in_memory_tier(position) {
+            self.cache.memory.invalidate(name);
+        }
         entries.put_dirty(Some(position), name, record);
         self.queue(slot, entries, position);
     }
 
     pub(super) fn remove_entry(&mut self, entries: &mut SlotEntries, position: usize) {
-        if entries.has(position, EntryFlags::READ) {
+        if entries.may_be_in_memory_tier(position) {
             self.cache.memory.invalidate(entries.name_at(position));
         }
         if let Some(location) = entries.remove(position) {

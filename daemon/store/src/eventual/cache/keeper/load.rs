@@ -16,7 +16,7 @@ use crate::eventual::cache::block::{BlockPosition, BlockRecord, EntryHead, FileI
 use crate::eventual::cache::entries::{EntryFlags, FlushedEntry, Ticket};
 use crate::eventual::cache::files::CacheFiles;
 use crate::eventual::cache::policies::CachePolicies;
-use crate::eventual::cache::spill::SpillTotals;
+use crate::eventual::cache::spilled_rows::SpillTotals;
 use crate::eventual::cache::touch::Touch;
 use crate::eventual::layers::RowLayers;
 use crate::eventual::memory::BorrowedName;
@@ -76,6 +76,7 @@ impl CacheKeeper {
         let policies = Arc::new(CachePolicies::read(layers).map_err(|error| medium.refused(&error.to_string()))?);
         cache.policies.store(Arc::clone(&policies));
         let spilled = SpillTotals::read(layers).map_err(|error| medium.refused(&error.to_string()))?;
+        cache.spill_index.load(layers).map_err(|error| medium.refused(&error.to_string()))?;
         cache.spill.spill_through(spilled.latest);
         cache.spill.forget_all_through(spilled.forgotten_through);
         cache.meters.cache_spilled_bytes.set(spilled.bytes as f64);
@@ -89,6 +90,8 @@ impl CacheKeeper {
             files,
             queues: EvictionQueues::new(),
             conditions: None,
+            is_in_burst: false,
+            name_bytes: Vec::new(),
             unlogged: Vec::new(),
             eviction_version: None,
             tombstones: VecDeque::new(),

@@ -45,6 +45,10 @@ pub(crate) struct CacheKeeper {
     queues: EvictionQueues,
     /// `None` while no eviction can be logged, as at the start. An entry that must go then is lost.
     conditions: Option<ClusterConditions>,
+    /// Whether a burst of evictions has begun, and is not complete.
+    is_in_burst: bool,
+    /// A buffer for the name of an entry that is being replaced.
+    name_bytes: Vec<u8>,
     /// The evictions that the next commit logs, and the version that they share.
     unlogged: Vec<ClaimedWrite>,
     eviction_version: Option<Version>,
@@ -166,7 +170,7 @@ impl CacheKeeper {
             if state.flags.has(EntryFlags::TRACKED) {
                 state.credits.add_local(1);
                 if self.form() == Some(EvictionForm::Record) {
-                    state.credits.add_shared(UseReport::Credits(state.credits.shared() + 1));
+                    state.credits.add_shared(UseReport::Used);
                 }
             }
             entries.claim_early_use(position);
@@ -236,9 +240,12 @@ fn push(queue: &mut VecDeque<Ticket>, ticket: Ticket) {
 /// Drops tickets of removed entries from a queue in which they are the majority. The other tickets keep their cyclic order.
 fn purge(queue: &mut VecDeque<Ticket>, cache: &Cache, steps: usize) {
     let count_max = 2 * cache.usage().keys as usize + STEPS_MIN;
-    for _ in 0..steps {
-        if queue.len() <= count_max {
-            break;
+    for step in 0..steps {
+        if step.is_multiple_of(PREFETCH_KEYS) {
+            if queue.len() <= count_max {
+                break;
+            }
+            cache.prefetch_tickets(&*queue);
         }
         let Some(ticket) = queue.pop_front() else { break };
         if cache.lock(ticket.slot).redeem(ticket).is_some() {

@@ -17,9 +17,11 @@ impl CacheKeeper {
         self.tombstones.push_back((entries.ticket(slot, position), entries.version_at(position).hlc));
     }
 
-    /// How many tombstones must leave memory. They may take an eighth of it, and a quarter of the cache's budget.
+    /// How many tombstones must leave memory. They may take an eighth of it, and less while a member is away, because none settles then.
     fn excess_tombstones(&self) -> usize {
-        let bytes_max = (self.cache.memory_bytes_max / 8).min(self.cache.budget_bytes / 4);
+        let is_member_away = self.conditions.as_ref().is_some_and(|conditions| !conditions.unreachable.is_empty());
+        let share_bytes = self.cache.memory_bytes_max / 8;
+        let bytes_max = if is_member_away { share_bytes.min(self.cache.budget_bytes) / 4 } else { share_bytes };
         let count = self.tombstones.len() as u64;
         let bytes = self.cache.usage().tombstone_bytes + count * size_of::<(Ticket, Hlc)>() as u64;
         (count * bytes.saturating_sub(bytes_max) / bytes.max(1)) as usize
