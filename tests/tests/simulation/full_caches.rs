@@ -23,12 +23,12 @@ pub(crate) fn assert_caught(pinned: &[(Mutation, u64)], kind: Wrong) {
 
 #[test]
 fn c3_a_planted_bug_makes_a_restart_visible() {
-    assert_caught(&[(Mutation::NoHandOver, 15)], Wrong::VisibleRestart);
+    assert_caught(&[(Mutation::NoHandOver, 5)], Wrong::VisibleRestart);
 }
 
 #[test]
 fn c4_to_c6_planted_bugs_are_noticed_by_applications() {
-    assert_caught(&[(Mutation::ForgetDeadline, 1)], Wrong::EndlessLimiter);
+    assert_caught(&[(Mutation::ForgetDeadline, 2)], Wrong::EndlessLimiter);
     assert_caught(&[(Mutation::DeleteUnseen, 1)], Wrong::EscapedEntry);
     assert_caught(&[(Mutation::NoHomeLocks, 4)], Wrong::TooManyHolders);
 }

@@ -28,7 +28,7 @@ fn m11_restarts_and_replacements_under_load_and_faults_lose_nothing() {
 #[test]
 fn m11_leaving_without_delivering_the_last_writes_is_caught() {
     let planted = |bug, seed| Plan { mutation: Some(bug), shape: Some(Shape::of(3, 1, false, seed)), ..turnover(seed, 0, 1) };
-    isochrone_pins::assert_caught(&[(Mutation::RemoveAtOnce, 1)], 1..9, |bug, seed| {
+    isochrone_pins::assert_caught(&[(Mutation::RemoveAtOnce, 3)], 1..9, |bug, seed| {
         ViolationKind::LostWrite.is_among(&run_alone(planted(bug, seed)).violations)
     });
 }
