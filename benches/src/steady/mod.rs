@@ -91,7 +91,7 @@ pub enum Part {
     Evictions,
     /// The CPU time of a SET that evicts in three regions.
     SetCpu,
-    /// What a restart, a crash, a lost disk and a partition cost a region.
+    /// What a restart, a crash and a partition cost a region.
     HotKeys,
     /// The CPU time of a script that invalidates a large tag.
     Tag,

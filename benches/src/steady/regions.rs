@@ -123,13 +123,6 @@ impl Regions {
         self.cluster.regions.iter().map(|region| cpu_time(region.pid)).sum()
     }
 
-    /// Kills a daemon and deletes its store. The council then removes that member, and a new one joins in its place.
-    fn replace(&mut self, region: usize) -> Result<(), Failure> {
-        send(self.cluster.regions[region].pid, "STOP");
-        std::fs::remove_dir_all(self.cluster.regions[region].data.join("data"))?;
-        self.restart(region, "KILL")
-    }
-
     /// Ends a daemon, and waits until `dev` has started it again.
     fn restart(&mut self, region: usize, signal: &str) -> Result<(), Failure> {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
@@ -245,7 +238,6 @@ pub(super) fn set_cpu(setup: &Setup, args: &SteadyArgs, report: &mut Report) -> 
 enum Fault {
     Restart,
     Crash,
-    Replacement,
     Partition,
 }
 
@@ -258,9 +250,7 @@ pub(super) fn hot_keys(setup: &Setup, args: &SteadyArgs, report: &mut Report) ->
     let mut reads = |region: usize, _| cycles[region].by_ref().take(BATCH as usize).collect();
     regions.write(TURNOVERS * turnover, &mut reads)?;
     let partition = format!("partition of {} s", args.partition_seconds);
-    for (fault, label) in
-        [(Fault::Restart, "restart"), (Fault::Crash, "crash"), (Fault::Replacement, "removal and a join"), (Fault::Partition, &partition)]
-    {
+    for (fault, label) in [(Fault::Restart, "restart"), (Fault::Crash, "crash"), (Fault::Partition, &partition)] {
         for reader in 0..REGIONS {
             regions.clients[(reader + 1) % REGIONS].run_all(hot(reader).map(|key| set(&key, VALUE_BYTES, 0)))?;
         }
@@ -269,7 +259,6 @@ pub(super) fn hot_keys(setup: &Setup, args: &SteadyArgs, report: &mut Report) ->
         match fault {
             Fault::Restart => regions.restart(0, "TERM")?,
             Fault::Crash => regions.restart(1, "KILL")?,
-            Fault::Replacement => regions.replace(2)?,
             Fault::Partition => {
                 cut_off(&regions.cluster, &regions.cluster.regions[2].name, true)?;
                 regions.write(args.partition_seconds * WRITTEN_BYTES_PER_SECOND / VALUE_BYTES, &mut reads)?;
