@@ -27,6 +27,12 @@ pub fn evicted_through(record: &Record) -> Option<Hlc> {
     typed.as_object().map_or_else(|| typed.evicted_through(), RedisObject::evicted_through)
 }
 
+/// The version that clients see. To them an eviction comes just after the time that it names, so a write that survives it keeps its `ETag`.
+#[must_use]
+pub fn served_version(record: &Record) -> Version {
+    record.as_object().and_then(RedisObject::version_without_evictions).unwrap_or(record.version)
+}
+
 /// Whether a merge removes edits that are later than the eviction in one of the records.
 ///
 /// The result must then be replicated. A replica at which a plain write had replaced the eviction has kept those edits.

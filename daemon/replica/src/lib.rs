@@ -79,6 +79,7 @@ pub use watch::{BadCursor, ChangePage, ChangePosition, ChangeRecord, Coverage, C
 pub mod internal {
     pub use crate::eviction::{
         after_collected, cache_hash, evicted_through, eviction, evicts_edits, includes_write, lacks_base, plain_cache_hash, replaces,
+        served_version,
     };
     pub use crate::object::changes::ObjectChanges;
     pub use crate::object::contents::{REMOTE_BYTES_MIN, lacks_bytes, oldest_write, remote_string, without_bytes, without_contents};

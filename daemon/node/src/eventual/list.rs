@@ -8,9 +8,10 @@ use bytes::Bytes;
 use isochrone_command::{Level, ListCommand, ListPage, Listed, Receipt, Refusal};
 use isochrone_config::NamespaceSpec;
 use isochrone_gossip::{Call, PeerBytes, Traffic};
-use isochrone_ident::{Key, Kind, Namespace, NodeId, Slot};
+use isochrone_ident::{Key, Kind, Namespace, NodeId, Slot, WallMicros};
 use isochrone_replica::Session;
-use isochrone_store::internal::PAGE_KEY_BYTES_MAX;
+use isochrone_replica::internal::served_version;
+use isochrone_store::internal::{PAGE_KEY_BYTES_MAX, ReplicaStore};
 use tokio::time::{Instant, timeout_at};
 
 use super::read::check_level;
@@ -200,7 +201,7 @@ impl ReadPath {
             let after = next.as_ref().map(Key::as_bytes);
             let page = self.store.list(&request.ns, request.kind, &request.prefix, after, limit - entries.len(), &want)?;
             for item in page.items {
-                let item = self.after_flush(request, item)?;
+                let item = self.as_served(&view, request, item)?;
                 let (version, bytes, expires_at) = (item.version, item.bytes, item.expires_at);
                 let mut state =
                     ListedState { listed: wire::KeySummary { key: item.key, version, etag: None, bytes, expires_at }, live: item.live };
@@ -220,17 +221,30 @@ impl ReadPath {
         Ok(ListResponse { entries, next, age_ms: self.watermarks.age_ms(), gone })
     }
 
-    /// What the namespace's flush has left of a listed value (R5). Only an object that was edited since can have lost a part.
-    fn after_flush(&self, request: &ListRequest, item: isochrone_store::Listed) -> Result<isochrone_store::Listed, ExchangeError> {
-        let Some(flush) = self.local.flushes.of(&request.ns).filter(|_| request.kind == Kind::Value) else { return Ok(item) };
-        if item.version < flush {
-            return Ok(isochrone_store::Listed { version: flush, bytes: 0, expires_at: None, live: false, ..item });
-        } else if !isochrone_replica::is_object_version(item.version) {
+    /// A listed value as a read would return it. Only an object can have lost a part to a flush (R5), or have survived an eviction (C2).
+    fn as_served(
+        &self,
+        view: &ClusterView,
+        request: &ListRequest,
+        item: isochrone_store::Listed,
+    ) -> Result<isochrone_store::Listed, ExchangeError> {
+        let ns = &request.ns;
+        if request.kind != Kind::Value {
             return Ok(item);
         }
-        let record = self.store.get(ClusterView::slot(&request.ns, item.key.as_bytes()), &request.ns, Kind::Value, item.key.as_bytes())?;
-        let Some(record) = record.map(|record| record.after_flush(flush)) else { return Ok(item) };
-        Ok(isochrone_store::Listed { version: record.version, expires_at: record.expires_at(), ..item })
+        let flush = self.local.flushes.of(ns);
+        if let Some(flush) = flush.filter(|flush| item.version < *flush) {
+            return Ok(isochrone_store::Listed { version: flush, bytes: 0, expires_at: None, live: false, ..item });
+        }
+        let may_differ = isochrone_replica::is_object_version(item.version) && (flush.is_some() || view.is_evictable(ns));
+        if !may_differ || item.expires_at == Some(WallMicros(0)) {
+            return Ok(item);
+        }
+        let record = self.store.peek(ClusterView::slot(ns, item.key.as_bytes()), ns, Kind::Value, item.key.as_bytes())?;
+        let Some(record) = record.map(|record| self.local.flushes.apply(ns, record)) else { return Ok(item) };
+        // Sessions must cover the eviction of a key that is left out.
+        let version = if record.expires_at() == Some(WallMicros(0)) { record.version } else { served_version(&record) };
+        Ok(isochrone_store::Listed { version, expires_at: record.expires_at(), ..item })
     }
 
     /// The `ETag` of a typed key. `None` for a plain value.

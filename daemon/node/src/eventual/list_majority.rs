@@ -8,6 +8,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use isochrone_command::{Level, ListPage, Listed, Refusal};
 use isochrone_ident::{Key, Kind, Namespace, NodeId, SLOTS, Slot};
+use isochrone_replica::internal::served_version;
 use isochrone_replica::{Record, Session, State};
 use tokio::time::Instant;
 
@@ -143,7 +144,7 @@ impl ReadPath {
             State::Typed(typed) => postcard::experimental::serialized_size(typed.as_ref()).unwrap_or(0),
         };
         let etag = if kind == Kind::Value { None } else { self.visible_datum(Some(record)).as_ref().map(super::typed::etag_of) };
-        Some(Listed { key: key.clone(), version: record.version, etag, bytes: bytes as u64, expires_at: record.expires_at() })
+        Some(Listed { key: key.clone(), version: served_version(record), etag, bytes: bytes as u64, expires_at: record.expires_at() })
     }
 
     /// Whether a listed key is visible: neither deleted nor expired.

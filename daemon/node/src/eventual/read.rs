@@ -7,6 +7,7 @@ use isochrone_command::{
 };
 use isochrone_config::{Mode as NamespaceMode, NamespaceSpec};
 use isochrone_ident::{Kind, Namespace, WallMicros};
+use isochrone_replica::internal::served_version;
 use isochrone_replica::{Record, Session};
 use isochrone_store::Store;
 
@@ -126,7 +127,7 @@ impl ReadPath {
 
     fn object(&self, ns: &Namespace, record: Option<Record>, now: WallMicros) -> Option<Object> {
         let record = self.local.flushes.apply(ns, record?);
-        let version = record.version;
+        let version = served_version(&record);
         let live = record.into_visible(now, self.local.options.clock.ahead_ms_max)?;
         Some(Object { value: live.value, content_type: live.content_type, version, expires_at: live.expires_at })
     }

@@ -84,6 +84,7 @@ mod tests {
         ObservedState {
             version: revision_version(revision),
             happened,
+            logged: revision_version(revision),
             expires: None,
             is_doubtful: false,
             is_eviction: false,

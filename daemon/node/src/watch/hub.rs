@@ -364,9 +364,12 @@ impl WatchHub {
             self.expiries.add(expires, key, shown.version);
         }
         if !self.is_strong {
-            self.seen.note(shown.version.node, shown.version.hlc);
-            if shown.version.node == self.context.local.id() {
-                self.lone.note(key, shown.version.hlc);
+            // The version of an eviction has no writer.
+            for version in [shown.version, shown.logged].into_iter().filter(|version| version.node != NodeId(0)) {
+                self.seen.note(version.node, version.hlc);
+                if version.node == self.context.local.id() {
+                    self.lone.note(key, version.hlc);
+                }
             }
         }
     }

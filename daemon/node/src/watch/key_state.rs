@@ -6,7 +6,7 @@ use isochrone_command::{ChangeKind, Refusal, WatchEvent, revision_version};
 use isochrone_config::{Mode, Retention};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Version, WallMicros};
 use isochrone_quorum::{Content, Effect, Envelope, KeyName, Outcome, Proposal, ProposalKind, Revision};
-use isochrone_replica::internal::{evicted_through, lacks_bytes};
+use isochrone_replica::internal::{evicted_through, lacks_bytes, served_version};
 use isochrone_replica::{ChangeRecord, Record, RedisObject, Session};
 use isochrone_store::internal::ReplicatedCache;
 use tokio::time::Instant;
@@ -28,6 +28,8 @@ pub(super) struct ReplicaBehind;
 #[derive(Debug, Clone)]
 pub(super) struct ObservedState {
     pub(super) version: Version,
+    /// The version under which the state is logged. It is later if an eviction was made later (C2).
+    pub(super) logged: Version,
     pub(super) happened: ChangeKind,
     /// Whether a delete is an eviction (C12).
     pub(super) is_eviction: bool,
@@ -41,7 +43,7 @@ pub(super) struct ObservedState {
 
 impl ObservedState {
     fn new(version: Version, happened: ChangeKind) -> Self {
-        Self { version, happened, is_eviction: false, expires: None, is_doubtful: false, earlier: Vec::new() }
+        Self { version, logged: version, happened, is_eviction: false, expires: None, is_doubtful: false, earlier: Vec::new() }
     }
 
     pub(super) fn into_event(self, key: Key, cursor: Arc<str>) -> Arc<WatchEvent> {
@@ -59,9 +61,14 @@ impl ObservedState {
 
     /// The state of an eventual record, or `None` for a counter, set, map or register.
     fn of_record(record: Record, now: WallMicros, skew_ms: u64) -> Option<Self> {
-        let (version, expires) = (Some(record.version).filter(|_| record.kind() == Kind::Value)?, record.expires_at());
+        if record.kind() != Kind::Value {
+            return None;
+        }
+        let version = served_version(&record);
+        let logged = record.version;
+        let expires = record.expires_at();
         if evicted_through(&record).is_some() || (lacks_bytes(&record) && record.is_visible(now, skew_ms)) {
-            return Some(Self { is_eviction: true, ..Self::new(version, ChangeKind::Delete) });
+            return Some(Self { logged, is_eviction: true, ..Self::new(version, ChangeKind::Delete) });
         }
         // What remains of an expired value has only its deadline.
         let expires = record
@@ -69,12 +76,13 @@ impl ObservedState {
             .and_then(RedisObject::deadline)
             .filter(|at| at.plus_millis(skew_ms) <= now && version.hlc.wall() < *at)
             .or(expires);
-        Some(match record.into_visible(now, skew_ms) {
+        let state = match record.into_visible(now, skew_ms) {
             Some(live) => Self { expires, ..Self::new(version, ChangeKind::Put(live.value)) },
             // An object whose last element was removed expires at time zero.
             None if expires.is_some_and(|at| at.0 > 0) => Self::new(version, ChangeKind::Expire),
             None => Self::new(version, ChangeKind::Delete),
-        })
+        };
+        Some(Self { logged, ..state })
     }
 
     /// The state of a strong register's value, ignoring its other contents. `None` if it was never written.
@@ -96,7 +104,7 @@ impl ObservedState {
 /// Whether the state includes the logged change. A strong state always counts, even if older, because an accepted write need not be chosen.
 fn includes_change(shown: Option<&ObservedState>, noted: &ChangeRecord) -> bool {
     let is_strong = noted.version == revision_version(noted.version.hlc.0);
-    is_strong || shown.is_some_and(|shown| shown.version >= noted.version)
+    is_strong || shown.is_some_and(|shown| shown.logged >= noted.version)
 }
 
 impl WatchService {

@@ -112,7 +112,7 @@ impl HubReads {
     /// Completes a read. If the key changed during it, and the result does not include that change, the key is queued again.
     pub(super) fn ended(&mut self, found: &ReadResult) {
         let Some(wanted) = self.wanted.get_mut(&found.key) else { return };
-        let is_shown = found.shown.as_ref().is_some_and(|shown| shown.version >= wanted.noted.version) && !wanted.noted.is_expiry;
+        let is_shown = found.shown.as_ref().is_some_and(|shown| shown.logged >= wanted.noted.version) && !wanted.noted.is_expiry;
         if wanted.is_again && !is_shown {
             // All changes from before the read are delivered, so a continuously written key does not hold back the cursor.
             if found.shown.as_ref().is_some_and(ObservedState::is_strong) {

@@ -4,7 +4,8 @@
 //!   object   time and node of the latest write, body
 //!   body     mask of parts, created, [base], [string], [expiry], [settled], [writers], [counter], [number of elements, each: kind, name, element]
 //!            since cluster format 4: [second mask, [seen expiry], [latest delete], [received], [a time that only 0.5.0 writes]]
-//!            since cluster format 8, the second mask also says whether the base is an eviction, and whether the string is remote
+//!            since cluster format 8, the second mask also says whether the base is an eviction, and whether the string is remote,
+//!            and [evictors] comes last
 //!   element  twice the number of writes, plus 1 if it has runs
 //!            each write: dot, [removed at], [position], value
 //!            [number of runs, each: start, total, [removed total, removed at], [result]]
@@ -18,7 +19,7 @@ use isochrone_ident::{Hlc, Incarnation, NodeId, Version, WallMicros};
 
 use super::collection::CollectionKind;
 use super::element::{Dot, Element, FieldWrite, Run, Total};
-use super::{Expiry, RedisObject};
+use super::{Expiry, NodeTimes, RedisObject};
 use crate::Live;
 
 const NO_FLAGS: [bool; 2] = [false; 2];
@@ -367,8 +368,18 @@ impl RedisObject {
     }
 
     fn second_mask(&self) -> u8 {
-        let Self { seen_expiry, deletion, is_evicted, is_remote, .. } = self;
-        mask_of(&[seen_expiry.is_some(), deletion.latest.is_some(), !deletion.received.is_empty(), false, false, *is_evicted, *is_remote])
+        let Self { seen_expiry, deletion, is_evicted, is_remote, evictors, .. } = self;
+        let has_received = !deletion.received.is_empty();
+        mask_of(&[
+            seen_expiry.is_some(),
+            deletion.latest.is_some(),
+            has_received,
+            false,
+            false,
+            *is_evicted,
+            *is_remote,
+            !evictors.is_empty(),
+        ])
     }
 
     fn encode_format_4(&self, encoder: &mut Encoder<'_>) {
@@ -382,11 +393,14 @@ impl RedisObject {
         if !self.deletion.received.is_empty() {
             encoder.writers(&self.deletion.received);
         }
+        if !self.evictors.is_empty() {
+            encoder.writers(&self.evictors);
+        }
     }
 
     fn decode_format_4(&mut self, decoder: &mut Decoder<'_>) -> Option<()> {
-        let mask = decoder.number::<u8>().filter(|mask| (1..1 << 7).contains(mask))?;
-        let [has_expiry, has_delete, has_received, has_loss, is_stub, is_evicted, is_remote] =
+        let mask = decoder.number::<u8>().filter(|mask| *mask != 0)?;
+        let [has_expiry, has_delete, has_received, has_loss, is_stub, is_evicted, is_remote, has_evictors] =
             std::array::from_fn(|bit| mask >> bit & 1 != 0);
         self.seen_expiry = decoder.part(has_expiry, |decoder| decoder.expiry().map(Some))?;
         self.deletion.latest = decoder.part(has_delete, |decoder| decoder.dot().map(|(dot, _)| Some(dot)))?;
@@ -394,6 +408,7 @@ impl RedisObject {
         self.is_evicted = is_evicted;
         self.is_remote = is_remote && self.string.is_none();
         decoder.part(has_loss, Decoder::time)?;
+        self.evictors = NodeTimes::from_slice(&decoder.part(has_evictors, Decoder::writers)?);
         // Release 0.5.0 has a stub for writes that it has lost. It counts as a delete of them.
         if is_stub && self.base.hlc < decoder.latest.at {
             self.reset_to(super::after(decoder.latest.at));
@@ -437,6 +452,7 @@ impl RedisObject {
         if !decoder.input.is_empty() {
             object.decode_format_4(&mut decoder)?;
         }
-        (decoder.input.is_empty() && object.writers.is_sorted_by(|one, next| one.0 < next.0)).then_some(object)
+        let is_sorted = |times: &NodeTimes| times.is_sorted_by(|one, next| one.0 < next.0);
+        (decoder.input.is_empty() && is_sorted(&object.writers) && is_sorted(&object.evictors)).then_some(object)
     }
 }

@@ -67,6 +67,16 @@ struct Expiry {
     deadline: Option<WallMicros>,
 }
 
+/// A time for each of some nodes, in the order of nodes.
+type NodeTimes = SmallVec<[(NodeId, Hlc); 1]>;
+
+fn record_time(times: &mut NodeTimes, node: NodeId, at: Hlc) {
+    match times.binary_search_by_key(&node, |(known, _)| *known) {
+        Ok(index) => times[index].1 = times[index].1.max(at),
+        Err(index) => times.insert(index, (node, at)),
+    }
+}
+
 /// A string with increments, a hash, a set or a sorted set, with an expiry. Cloning it is cheap.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RedisObject {
@@ -82,8 +92,10 @@ pub struct RedisObject {
     /// The increments of the string.
     counter: Element,
     elements: Elements,
-    /// The time of each node's latest write, in the order of nodes.
-    writers: SmallVec<[(NodeId, Hlc); 1]>,
+    /// The time of each node's latest write.
+    writers: NodeTimes,
+    /// The time at which each node made its latest eviction (C2).
+    evictors: NodeTimes,
     /// Elements that were removed by this time have been dropped (R2).
     settled: Hlc,
     deletion: Deletion,
@@ -125,10 +137,15 @@ impl RedisObject {
     /// older one. So an `ETag`, a watch and `WATCH` notice every change.
     #[must_use]
     pub fn version(&self) -> Version {
-        let latest = self.writers.iter().map(|&(node, at)| Dot { at, node }).fold(Dot::of(self.base), Dot::max);
+        self.version_with(&self.evictors)
+    }
+
+    fn version_with(&self, evictors: &[(NodeId, Hlc)]) -> Version {
+        let changes = || self.writers.iter().chain(evictors);
+        let latest = changes().map(|&(node, at)| Dot { at, node }).fold(Dot::of(self.base), Dot::max);
         let closeness = |at: Hlc| VERSIONED_WINDOW.saturating_sub(latest.at.0.saturating_sub(at.0));
-        let others = VERSIONED_WRITERS.saturating_sub(self.writers.len() as u64) * closeness(self.base.hlc);
-        let progress = self.writers.iter().fold(others, |sum, (_, at)| sum.saturating_add(closeness(*at)));
+        let others = VERSIONED_WRITERS.saturating_sub(changes().count() as u64) * closeness(self.base.hlc);
+        let progress = changes().fold(others, |sum, (_, at)| sum.saturating_add(closeness(*at)));
         Version { hlc: latest.at, node: latest.node, incarnation: Incarnation(OBJECT_BIT | progress.min(OBJECT_BIT - 1)) }
     }
 
@@ -144,10 +161,7 @@ impl RedisObject {
     }
 
     fn note_write(&mut self, node: NodeId, at: Hlc) {
-        match self.writers.binary_search_by_key(&node, |(writer, _)| *writer) {
-            Ok(index) => self.writers[index].1 = self.writers[index].1.max(at),
-            Err(index) => self.writers.insert(index, (node, at)),
-        }
+        record_time(&mut self.writers, node, at);
     }
 
     pub(crate) const fn base(&self) -> Version {
@@ -175,6 +189,7 @@ impl RedisObject {
         self.settled = if self.settled > cut.at { self.settled } else { Hlc::ZERO };
         self.counter = self.counter.filtered(|dot, _| dot >= cut);
         self.writers.retain(|&mut (node, at)| Dot { at, node } >= cut);
+        self.evictors.retain(|&mut (node, at)| Dot { at, node } >= cut);
         self.elements = self.elements.filtered(&|_, dot, _| dot >= cut);
         self.elements.prune(self.settled);
     }
@@ -201,6 +216,9 @@ impl RedisObject {
         self.created = self.created.max(other.created);
         self.counter = self.counter.join(&other.counter);
         other.writers().for_each(|(node, at)| self.note_write(node, at));
+        for &(node, at) in &other.evictors {
+            record_time(&mut self.evictors, node, at);
+        }
         let settled = self.settled.max(other.settled);
         let is_own_pruned = self.settled == settled;
         self.elements.join(&other.elements, settled, [is_own_pruned, other.settled == settled]);
@@ -323,6 +341,7 @@ impl RedisObject {
             counter: self.counter.clone(),
             elements: self.elements.changed_since(since),
             writers: smallvec![(node, latest)],
+            evictors: self.evictors.clone(),
             deletion: self.deletion.clone(),
             ..*self
         }
@@ -341,7 +360,7 @@ impl RedisObject {
         const WRITER_BYTES: usize = 26;
         let string = self.string.as_ref().map_or(0, |live| live.value.len());
         FIXED_BYTES
-            + WRITER_BYTES * (self.writers.len() + self.deletion.received.len())
+            + WRITER_BYTES * (self.writers.len() + self.evictors.len() + self.deletion.received.len())
             + string
             + self.counter.bytes()
             + self.elements.bytes()

@@ -71,8 +71,10 @@ impl Typed {
     /// The time of each daemon's latest write in this state, for sessions (E9).
     pub fn seen(&self) -> impl Iterator<Item = (NodeId, Hlc)> {
         let mut seen: BTreeMap<NodeId, Hlc> = self.as_object().into_iter().flat_map(crate::RedisObject::writers).collect();
-        for (actor, latest) in self.lives.values().flat_map(KeyLife::latest) {
-            let mark = seen.entry(actor.node).or_default();
+        let evictors = self.as_object().into_iter().flat_map(crate::RedisObject::evictors);
+        let actors = self.lives.values().flat_map(KeyLife::latest).map(|(actor, latest)| (actor.node, latest));
+        for (node, latest) in evictors.chain(actors) {
+            let mark = seen.entry(node).or_default();
             *mark = latest.max(*mark);
         }
         seen.into_iter()

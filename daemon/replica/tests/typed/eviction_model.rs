@@ -10,7 +10,9 @@ use std::sync::Mutex;
 
 use isochrone_ident::{Hlc, Incarnation, Kind, NodeId, Version, WallMicros};
 use isochrone_replica::CollectionKind::Hash;
-use isochrone_replica::internal::{after_collected, cache_hash, edit, eviction, evicts_edits, includes_write, oldest_write, string_of};
+use isochrone_replica::internal::{
+    after_collected, cache_hash, edit, eviction, evicts_edits, includes_write, oldest_write, served_version, string_of,
+};
 use isochrone_replica::{Edit, EditStamp, Live, Record};
 use stateright::{Checker, Model, Property};
 
@@ -358,6 +360,11 @@ impl Model for EvictionModel {
                     .iter()
                     .zip(served)
                     .all(|(replica, held)| held.is_none_or(|held| oldest_write(&held) > Some(removed(replica))))
+            }),
+            Property::<Self>::always("a string keeps its version", |model, cluster| {
+                let has_own_version = |held: &Record| string_of(held).is_none_or(|(written, _)| served_version(held) == written);
+                model.events.iter().any(|event| matches!(event, Event::Fill | Event::Touch))
+                    || model.served(cluster).iter().flatten().all(has_own_version)
             }),
             Property::<Self>::always("a later string survives", |model, cluster| {
                 let has_string = |served: &Option<Record>| served.as_ref().and_then(string_of).is_some();

@@ -1,7 +1,9 @@
 //! Evictions of each kind of key (C2), and strings without their bytes (C8).
 
 use isochrone_ident::{Hlc, Incarnation, Kind, NodeId, Version, WallMicros};
-use isochrone_replica::internal::{after_collected, cache_hash, edit, evicted_through, eviction, lacks_base, lacks_bytes, without_bytes};
+use isochrone_replica::internal::{
+    after_collected, cache_hash, edit, evicted_through, eviction, lacks_base, lacks_bytes, served_version, without_bytes,
+};
 use isochrone_replica::{Actor, Addend, Applied, Change, Delta, Edit, EditStamp, Live, Record, RedisObject, Stamp, Typed, TypedLimits};
 
 fn version(time: u64, node: u128) -> Version {
@@ -51,6 +53,21 @@ fn c2_a_counter_that_begins_after_an_eviction_was_collected_survives_it_at_a_slo
         assert!(packed.len() < 8, "{packed:?}");
         assert_eq!(RedisObject::unpack(record.version, &packed).as_ref(), record.as_object());
     }
+}
+
+#[test]
+fn c2_clients_see_an_eviction_between_the_write_that_it_names_and_one_that_survives_it() {
+    let write = |time| Record::live(version(time, 2), Live { value: "value".into(), content_type: None, expires_at: None });
+    let evicted = eviction(Kind::Value, Hlc(10), version(20, 1));
+    assert!((version(10, 2)..version(11, 2)).contains(&served_version(&evicted)));
+    let survivor = merged(&evicted, &write(11));
+    assert_eq!(served_version(&survivor), version(11, 2));
+    assert!(survivor.version > evicted.version);
+    let touched = edited(write(11), Edit::Expire(Some(WallMicros(50))), version(15, 3));
+    assert_eq!(served_version(&merged(&survivor, &touched)), touched.version);
+    let mut bytes = Vec::new();
+    survivor.as_object().expect("an object").encode(&mut bytes);
+    assert_eq!(RedisObject::decode(&bytes).as_ref(), survivor.as_object());
 }
 
 #[test]
