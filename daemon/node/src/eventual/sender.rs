@@ -150,6 +150,12 @@ impl ReplicationStream<'_> {
             return StreamCloseReason::Broken(reason.to_string());
         }
         loop {
+            // A new replica would evict a hot key that arrives before its uses (C9).
+            if self.uses_sent_in.is_some_and(|epoch| epoch != self.epoch)
+                && let Err(reason) = self.send_uses().await
+            {
+                return StreamCloseReason::Broken(reason.to_string());
+            }
             let gathers_until = self.sent_at + BATCH_INTERVAL_MIN;
             let gathers = !self.outstanding.is_empty() && Instant::now() < gathers_until;
             if !gathers {

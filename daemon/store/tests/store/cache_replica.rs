@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use isochrone_ident::{Hlc, Namespace, Slot, Version};
+use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version};
 use isochrone_replica::internal::evicted_through;
 use isochrone_store::internal::{CacheHost, ClusterConditions, EvictionForm, KeyRole, KeyTag, ReplicatedCache, UseReport};
 use isochrone_store::{Changed, Store, StoreOptions};
@@ -159,6 +159,21 @@ fn c11_evictions_that_a_full_disk_cannot_hold_leave_their_keys_in_the_filter() {
         let forgotten = Vec::from_iter((1..3_900).filter(|hlc| !is_evicted(&store, *hlc)));
         assert!(store.forgotten_through().is_some() && !forgotten.is_empty());
         assert!(forgotten.iter().all(|hlc| store.may_have_forgotten(&ns("cache"), format!("k{hlc}").as_bytes(), false)));
+    });
+}
+
+#[test]
+fn c9_a_key_keeps_its_uses_when_a_new_replica_replaces_it_with_the_fetched_one() {
+    run_paused(async {
+        let store = open(&World::default(), u64::MAX).await;
+        write(&store, 1..3).await;
+        store.record_uses(UseReport::Credits(30), &[KeyTag::of(slot_of(b"k1"), b"k1")]);
+        let key = Key::new("k1".to_owned()).expect("a valid key");
+        store.forget(vec![(slot_of(b"k1"), ns("cache"), Kind::Value, key, version(1))]).await.expect("commits");
+        assert_eq!(read(&store, "cache", "k1"), None);
+        write(&store, 1..2).await;
+        write(&store, 3..300).await;
+        assert_eq!([is_evicted(&store, 1), is_evicted(&store, 2)], [false, true]);
     });
 }
 

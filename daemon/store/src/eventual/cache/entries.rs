@@ -385,10 +385,22 @@ impl SlotEntries {
         if !is_found {
             let mut credits = self.take_early_use(tag).unwrap_or_default();
             credits.add_shared(report);
-            if self.early_uses.len() >= EARLY_USES_MAX {
-                self.early_uses.remove(0);
-            }
-            self.early_uses.push((tag, credits));
+            self.push_early_use(tag, credits);
+        }
+    }
+
+    fn push_early_use(&mut self, tag: u16, credits: Credits) {
+        if self.early_uses.len() >= EARLY_USES_MAX {
+            self.early_uses.remove(0);
+        }
+        self.early_uses.push((tag, credits));
+    }
+
+    /// Remembers the uses of an entry that is about to be dropped here alone. A new replica does that before it stores the fetched key.
+    pub(super) fn keep_uses(&mut self, position: usize) {
+        let credits = self.states[position].credits;
+        if credits.shared() > 0 {
+            self.push_early_use(self.tags[position], credits);
         }
     }
 

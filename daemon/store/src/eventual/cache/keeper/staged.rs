@@ -167,6 +167,7 @@ impl CacheKeeper {
     fn install_removal(&mut self, entries: &mut SlotEntries, change: &StagedChange) {
         let Some(position) = entries.position_of(change.name()) else { return };
         if Some(entries.version_at(position)) == change.base || !entries.has(position, EntryFlags::NEW) {
+            entries.keep_uses(position);
             self.remove_entry(entries, position);
         } else if let Some(outdated) = entries.replace_outdated(position, None) {
             self.files.set_live(outdated, false);
