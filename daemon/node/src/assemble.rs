@@ -152,8 +152,8 @@ pub(crate) fn assemble(
         owns state: RedisState::new(local.environment.seed ^ stored.incarnation.0.rotate_left(40), &store, Arc::clone(&state.placement)));
     let upkeep = part!(StoreUpkeep uses local, watermarks, operations, reads, writes, anti_entropy, watching, redis, store);
     let activation = part!(FileActivation uses local; owns origins, active: watch::Sender::new(None));
-    let membership = part!(ClusterMembership uses local, watermarks, operations, strong_path, watching, activation, eraser, store; owns
-        formats, departure, rollbacks);
+    let membership = part!(ClusterMembership uses local, watermarks, operations, strong_path, watching, redis, activation, eraser, store;
+        owns formats, departure, rollbacks);
     let operator = part!(AdminService uses local, watermarks, operations, strong_path, activation, eraser, store; owns
         is_new: AtomicBool::new(!local.is_member()), survey: SurveyState::default(), validating: Arc::default());
     part!(NodeComponents uses local, sessions, operations, states, reads, writes, anti_entropy, receiver, slot_fetcher, strong_path,

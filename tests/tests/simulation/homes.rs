@@ -110,29 +110,35 @@ fn c3_a_region_reads_no_older_value_when_a_home_moves() {
 /// Daemon 3 holds locks at its neighbour 0 for most of the time, also when that one learns of the new placement.
 #[test]
 fn c3_a_transaction_that_holds_locks_commits_although_its_home_moves() {
-    let errors = |mutation| {
-        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
+    let errors = |mutation, is_removed: bool| {
+        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async move |s| {
             s.settle_with_slots().await;
             s.set_delay([0, 3], Duration::from_millis(50));
             let leaving = s.world.shape.nodes[0].node;
-            s.at(0, async move |node, _| node.departure(leaving, DepartureOrder::Begin).await).await.expect("it begins");
+            let leave = async {
+                if is_removed {
+                    s.at(3, async move |node, _| node.remove_member(leaving, false).await).await.expect("it is removed");
+                } else {
+                    s.at(0, async move |node, _| node.departure(leaving, DepartureOrder::Begin).await).await.expect("it begins");
+                }
+            };
             let epoch = async || s.at(3, async |node, _| node.status().placement.epoch_eventual).await;
             let first_epoch = epoch().await;
             let client = async |client: u64| {
                 pause(client * 25).await;
-                let mut errors = 0;
+                let mut errors = Vec::new();
                 while epoch().await == first_epoch {
                     let commands = Vec::from_iter((0..6).map(|key| format!("INCR count{client}.{key}")));
                     let reply = s.at(3, async move |node, _| Connection::open(&node).transaction(DATA, &commands).await).await;
-                    errors += format!("{reply:?}").matches("Error").count();
+                    errors.extend(Some(format!("{reply:?}")).filter(|reply| reply.contains("Error")));
                 }
                 errors
             };
-            join_all((0..8).map(client)).await.into_iter().sum::<usize>()
+            join(leave, join_all((0..8).map(client))).await.1.concat()
         })
     };
-    assert_eq!(errors(None), 0);
-    assert!(errors(Some(Mutation::CommitInLatestView)) > 0);
+    assert_eq!([errors(None, false), errors(None, true)].concat(), [""; 0]);
+    assert!(!errors(Some(Mutation::CommitInLatestView), false).is_empty());
 }
 
 /// While daemon 0 is down, each transaction of its neighbour 3 holds its locks for a round trip to another region. So they queue for longer

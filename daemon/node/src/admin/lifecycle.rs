@@ -30,7 +30,7 @@ pub(crate) fn spawn(context: &Arc<ClusterMembership>, hooks: &Arc<Hooks>) {
     let (renewing, leaving, hooks) = (Arc::clone(context), Arc::clone(context), Arc::clone(hooks));
     context.local.spawn(async move { renewal(&renewing).keep_renewed().await });
     context.local.spawn(async move {
-        leaving.departure.run(&leaving.local.leaving, &leaving.operations.delivery).await;
+        leaving.departure.run(&leaving.local.leaving, &leaving.operations.delivery, &leaving.redis).await;
         leaving.local.set_out_of_cluster();
         (hooks.leave)();
     });

@@ -27,6 +27,7 @@ use tokio::time::{sleep, timeout};
 use super::removal::{POLL_INTERVAL, move_out, slots_moving, undelivered};
 use crate::cluster::identity::{self, IdentityError};
 use crate::options::{Mutation, NodeOptions};
+use crate::redis::RedisPath;
 use crate::wire::NO_SERVICE;
 use crate::wire::{self, departure::DepartureRequest, departure::DepartureResponse};
 
@@ -150,7 +151,7 @@ impl OwnDeparture {
     /// Acts on the intent. Returns when the daemon has left.
     ///
     /// `leaving` counts the node's reasons to reject writes. It must start at 1 if [`Self::expects_removal`] is true.
-    pub(crate) async fn run(&self, leaving: &AtomicU64, delivery: &Mutex<Delivery>) {
+    pub(crate) async fn run(&self, leaving: &AtomicU64, delivery: &Mutex<Delivery>, redis: &RedisPath) {
         let (mut intents, mut expelled) = (self.intent.subscribe(), self.mesh.expelled());
         // Peers may reject this daemon before the council's response arrives.
         let is_expelled = async {
@@ -160,7 +161,7 @@ impl OwnDeparture {
         tokio::select! {
             biased;
             () = is_expelled => {}
-            () = self.follow_intent(leaving, delivery) => {}
+            () = self.follow_intent(leaving, delivery, redis) => {}
         }
         *lock(&self.progress) = DepartureProgress::Left;
         tracing::info!("this daemon has left its cluster; its data directory and certificate cannot be used again");
@@ -173,13 +174,13 @@ impl OwnDeparture {
         }
     }
 
-    async fn follow_intent(&self, leaving: &AtomicU64, delivery: &Mutex<Delivery>) {
+    async fn follow_intent(&self, leaving: &AtomicU64, delivery: &Mutex<Delivery>, redis: &RedisPath) {
         let mut intents = self.intent.subscribe();
         while !(self.expects_removal() && self.council.state().is_removed(self.me)) {
             let Ok(intent) = intents.wait_for(|intent| *intent != DepartureIntent::Staying).await.map(|intent| *intent) else { return };
             let stepped = match intent {
                 DepartureIntent::Returning => self.step_returning(leaving).await,
-                _ => self.step_leaving(leaving, delivery).await,
+                _ => self.step_leaving(leaving, delivery, redis).await,
             };
             if let Err(error) = stepped {
                 tracing::info!(%error, "a step of the departure failed; retrying");
@@ -189,7 +190,7 @@ impl OwnDeparture {
         }
     }
 
-    async fn step_leaving(&self, leaving: &AtomicU64, delivery: &Mutex<Delivery>) -> Result<(), OperatorRefusal> {
+    async fn step_leaving(&self, leaving: &AtomicU64, delivery: &Mutex<Delivery>, redis: &RedisPath) -> Result<(), OperatorRefusal> {
         let show = |progress| *lock(&self.progress) = progress;
         if self.council.state().members.keys().eq([&self.me]) {
             tracing::warn!("all other members have left, so this daemon stays");
@@ -206,6 +207,7 @@ impl OwnDeparture {
         }
         if !self.skips_delivery {
             if !self.blocks_writes.swap(true, Ordering::AcqRel) {
+                redis.finish_batches_before_leaving().await;
                 leaving.fetch_add(1, Ordering::AcqRel);
             }
             let writes = undelivered(&self.store, delivery).await;

@@ -20,6 +20,7 @@ use crate::eventual::log::OperationLog;
 use crate::membership::activation::FileActivation;
 use crate::membership::departure::OwnDeparture;
 use crate::membership::rollback::RollbackDetector;
+use crate::redis::RedisPath;
 use crate::strong::path::StrongPath;
 use crate::upgrade::FormatGate;
 use crate::watch::WatchService;
@@ -37,6 +38,7 @@ pub(crate) struct ClusterMembership {
     pub(crate) operations: Arc<OperationLog>,
     pub(crate) strong_path: Arc<StrongPath>,
     pub(crate) watching: Arc<WatchService>,
+    pub(crate) redis: Arc<RedisPath>,
     pub(crate) activation: Arc<FileActivation>,
     pub(crate) eraser: Arc<NamespaceEraser>,
     pub(crate) formats: Arc<FormatGate>,

@@ -128,6 +128,7 @@ impl ClusterMembership {
 
     async fn part(self: &Arc<Self>, request: &DrainRequest) -> DrainResponse {
         let (began, within) = (Instant::now(), Duration::from_millis(request.within_ms));
+        self.redis.finish_batches_before_leaving().await;
         self.local.leaving.fetch_add(1, Ordering::AcqRel);
         let context = Arc::clone(self);
         self.local.spawn(async move {

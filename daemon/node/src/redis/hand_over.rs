@@ -185,6 +185,19 @@ impl RedisPath {
         self.call_all::<()>(self.connected_peers(), HandOverStep::Leave, Instant::now() + STEP_TIMEOUT).await;
     }
 
+    /// Waits for the batches that chose this daemon before its slots moved away. Call this before a leaving daemon rejects writes, or a
+    /// transaction that holds locks here would be applied only at its other homes.
+    pub(crate) async fn finish_batches_before_leaving(&self) {
+        if !self.hands_over() {
+            return;
+        }
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        poll_until(deadline, || self.local.council.state().moved_away().contains(&self.local.id())).await;
+        let switch = HandOverStep::Switch(self.local.council.state().applied);
+        let own = self.serve_hand_over(self.local.id(), switch, deadline);
+        tokio::join!(biased; own, self.call_all::<()>(self.connected_peers(), switch, deadline));
+    }
+
     /// Asks the homes that are away but reachable to return. Runs forever.
     pub(crate) async fn recall_homes(self: Arc<Self>) {
         let away = &self.state.away;
