@@ -76,7 +76,8 @@ declare_settings! {
         "replication.hint_bytes_max" {
             doc: "The maximum disk space for writes kept for unreachable replicas (hinted handoff). Above it, or above half of the space \
                   for durable data, the replica that is furthest behind lapses: no more writes are kept for it, and anti-entropy repairs \
-                  it later (rule E5). `isochrone status` shows lapsed replicas.",
+                  it later (rule E5). `isochrone status` shows lapsed replicas. The cache may use as much again for the deletes and \
+                  evictions that an absent member lacks (rule C11).",
             kind: bytes(ByteSize::kib(64), ByteSize::gib(1 << 20)),
             with: default("512MiB"),
             /// Less than `store.log_bytes_max`.
