@@ -114,17 +114,28 @@ pub fn regions(names: &[&str], one_way_ms: impl Fn(usize, usize) -> u32) -> Vec<
 /// The same, with further sections for each node file.
 #[must_use]
 pub fn regions_with(names: &[&str], one_way_ms: impl Fn(usize, usize) -> u32, settings: impl Fn(usize) -> String) -> Vec<Daemon> {
-    let (authority, addresses) = (Authority::new(), names.iter().map(|_| free_address()).collect::<Vec<_>>());
+    regions_under(&Authority::new(), names, one_way_ms, settings)
+}
+
+/// The same, with certificates from this CA.
+#[must_use]
+pub fn regions_under(
+    authority: &Authority,
+    names: &[&str],
+    one_way_ms: impl Fn(usize, usize) -> u32,
+    settings: impl Fn(usize) -> String,
+) -> Vec<Daemon> {
+    let addresses = Vec::from_iter(names.iter().map(|_| free_address()));
     let spec = |at: usize| {
         let others = (0..names.len()).filter(|&other| other != at);
         Spec::new(names[at], at as u128 + 1)
             .with(&settings(at))
             .with(&links(others.map(|other| (names[other], addresses[other], one_way_ms(at, other)))))
     };
-    let mut daemons = vec![Daemon::start_at(&authority, &spec(0), addresses[0])];
+    let mut daemons = vec![Daemon::start_at(authority, &spec(0), addresses[0])];
     daemons[0].wait_ready();
     for (at, &address) in addresses.iter().enumerate().skip(1) {
-        let next = Daemon::start_at(&authority, &spec(at).joining(&daemons[0]), address);
+        let next = Daemon::start_at(authority, &spec(at).joining(&daemons[0]), address);
         daemons.push(next);
     }
     // Until then, daemons without data forward their reads to others.

@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::clients::request_queue::Attempt;
-use crate::process::{Daemon, SOON, ask, free_address, regions_with, request};
+use crate::process::{Authority, Daemon, SOON, ask, free_address, regions_under, request};
 use crate::redis::{CLUSTER_FILE, Reply};
 
 const REGIONS: usize = 3;
@@ -33,9 +33,13 @@ const SCALE: Scale = Scale {
 };
 /// The default buffers would take longer than the soak to fill, and look like a leak.
 const SMALL_BUFFERS: &str = "[watch]\nrecent_bytes = \"1MiB\"\n[store]\nmemory_bytes = \"8MiB\"\n";
+const MOVE_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL: Duration = Duration::from_millis(200);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(120);
 
 struct Processes {
+    authority: Authority,
+    ids: RefCell<[NodeId; DAEMONS]>,
     daemons: RefCell<Vec<Daemon>>,
     redis: [SocketAddr; DAEMONS],
     idle: RefCell<[Vec<TcpStream>; DAEMONS]>,
@@ -55,10 +59,12 @@ pub async fn run(time: Duration, seed: u64) -> Report {
             BUDGETS[daemon % REGIONS] >> 10
         )
     };
-    let daemons = regions_with(&NAMES.repeat(2), |one, other| if one % REGIONS == other % REGIONS { 0 } else { 40 }, settings);
+    let authority = Authority::new();
+    let daemons = regions_under(&authority, &NAMES.repeat(2), |one, other| if one % REGIONS == other % REGIONS { 0 } else { 40 }, settings);
     daemons[0].apply(CLUSTER_FILE);
     sleep(Duration::from_secs(2)).await;
-    let processes = Processes { daemons: daemons.into(), redis, idle: RefCell::default() };
+    let ids = RefCell::new(std::array::from_fn(|daemon| NodeId(daemon as u128 + 1)));
+    let processes = Processes { authority, ids, daemons: daemons.into(), redis, idle: RefCell::default() };
     let applications = Applications::new(&processes, SCALE, seed);
     let mut sample_at = Duration::ZERO;
     for fault in FAULTS.into_iter().cycle() {
@@ -142,7 +148,7 @@ impl Deployment for Processes {
 
     async fn order_departure(&self, daemon: usize, order: DepartureOrder) {
         let method = if order == DepartureOrder::Begin { "POST" } else { "DELETE" };
-        let response = self.daemons.borrow()[daemon].admin(method, &format!("/v1/admin/departures/{}", NodeId(daemon as u128 + 1)), b"");
+        let response = self.daemons.borrow()[daemon].admin(method, &format!("/v1/admin/departures/{}", self.ids.borrow()[daemon]), b"");
         assert!(matches!(response, Some((200..300, _))), "{:?}", response.map(|(_, body)| String::from_utf8(body)));
     }
 
@@ -171,18 +177,36 @@ impl Deployment for Processes {
         let admin = self.daemons.borrow()[daemon].admin;
         let is_ready = move || request(admin, "GET", "/readyz", b"").is_some_and(|(status, _)| status == 200);
         spawn_blocking(move || crate::process::until("a restarted daemon is ready", is_ready)).await.expect("it starts");
+        // A new member has yet to get its slots.
+        let deadline = Instant::now() + MOVE_TIMEOUT;
+        while self.daemons.borrow()[0].holders() != DAEMONS {
+            assert!(Instant::now() < deadline, "the slots have not moved to daemon {daemon}");
+            sleep(POLL).await;
+        }
     }
 
     async fn remove(&self, daemon: usize) {
-        std::fs::remove_dir_all(self.daemons.borrow()[daemon].dir.path().join("data")).expect("a data directory");
+        let id = self.ids.borrow()[daemon];
+        let admin = self.daemons.borrow()[0].admin;
+        let is_removed = move || matches!(request(admin, "DELETE", &format!("/v1/admin/members/{id}"), b""), Some((200..300 | 404, _)));
+        spawn_blocking(move || crate::process::until("a dead member is removed", is_removed)).await.expect("it is removed");
+        let successor = NodeId(id.0 + DAEMONS as u128);
+        self.ids.borrow_mut()[daemon] = successor;
+        let dir = self.daemons.borrow()[daemon].dir.path().to_owned();
+        std::fs::remove_dir_all(dir.join("data")).expect("a data directory");
+        for file in ["node.crt", "node.key"] {
+            std::fs::remove_file(dir.join(file)).expect("a certificate");
+        }
+        self.authority.issue(NAMES[daemon % REGIONS], successor, &[]).write(&dir, "node").expect("written");
     }
 
     async fn differing_keys(&self, daemon: usize) -> u64 {
         let admin = self.daemons.borrow()[daemon].admin;
         let repair = move || request(admin, "POST", "/v1/admin/repair", br#"{"namespace": "cache"}"#);
         let (_, lines) = spawn_blocking(repair).await.expect("it does not panic").expect("it runs");
-        let last = serde_json::Deserializer::from_slice(&lines).into_iter::<serde_json::Value>().last();
-        last.expect("a report").expect("JSON")["keys_differing"].as_u64().expect("a count")
+        // The other lines are the sizes of the response's chunks.
+        let last = lines.rsplit(|byte| *byte == b'\n').find(|line| line.starts_with(b"{")).expect("a report");
+        serde_json::from_slice::<serde_json::Value>(last).expect("JSON")["keys_differing"].as_u64().expect("a count")
     }
 
     fn set_links(&self, region: usize, links: Links) {

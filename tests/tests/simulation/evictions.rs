@@ -8,14 +8,13 @@ use isochrone_command::internal::KeyListener;
 use isochrone_edge::{DepartureOrder, LifecycleOperator, Operator};
 use isochrone_ident::{Key, Namespace};
 use isochrone_node::{Mutation, NodeOptions};
-use isochrone_simulator::cache::Wrong;
 use isochrone_simulator::shape::Shape;
 use tests::redis::{CACHE, CLUSTER_FILE, DATA};
 use tests::run::Plan;
 use tests::scenario::{Scenario, pause, play};
 use tests::shared::lock;
 
-use crate::full_caches::{assert_caught, fill, http, send, with_small_daemon};
+use crate::full_caches::{fill, http, send, with_small_daemon};
 use crate::scripted;
 
 /// Evicts everything from the small caches. Each new value is written twice, because one that is never used displaces none that was.
@@ -35,9 +34,30 @@ async fn turn_over(s: &Scenario) {
     pause(2_500).await;
 }
 
+/// Only the changes of a large hash are replicated. Daemon 0 drops it at its deadline, which daemon 1 has extended.
 #[test]
-fn c2_a_planted_bug_leaves_part_of_a_key() {
-    assert_caught(&[(Mutation::ChangesWithoutBase, 1)], Wrong::PartOfKey);
+fn c2_the_changes_of_a_hash_do_not_bring_back_a_part_of_it() {
+    let fields = |mutation| {
+        with_small_daemon(mutation, async |s| {
+            send(s, 1, CACHE, &format!("HSET hash {}", Vec::from_iter((0..20).map(|field| format!("f{field} 1"))).join(" "))).await;
+            send(s, 1, CACHE, "EXPIRE hash 12").await;
+            pause(10_000).await;
+            s.cut(0, true);
+            send(s, 1, CACHE, "EXPIRE hash 600").await;
+            send(s, 1, CACHE, "HSET hash f7 2").await;
+            turn_over(s).await;
+            s.cut(0, false);
+            for _ in 0..2_000 {
+                let fields = send(s, 0, CACHE, "HLEN hash").await;
+                if fields != "0" {
+                    return fields;
+                }
+                pause(5).await;
+            }
+            "0".to_owned()
+        })
+    };
+    assert_eq!([None, Some(Mutation::ChangesWithoutBase)].map(fields), ["20", "1"]);
 }
 
 #[test]

@@ -15,7 +15,7 @@ use tests::shared::lock;
 use crate::scripted;
 
 #[track_caller]
-pub(crate) fn assert_caught(pinned: &[(Mutation, u64)], kind: Wrong) {
+fn assert_caught(pinned: &[(Mutation, u64)], kind: Wrong) {
     isochrone_pins::assert_caught(pinned, 1..12, |bug, seed| {
         simulated::run(seed, Some(bug)).0.wrong.iter().any(|(found, _)| *found == kind)
     });

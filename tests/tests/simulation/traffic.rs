@@ -146,6 +146,30 @@ fn c8_a_region_keeps_its_values_while_one_of_its_daemons_is_stopped() {
     assert!(misses(Some(Mutation::StandInWithoutBytes)) > 0);
 }
 
+#[test]
+fn c8_no_value_is_lost_when_a_stand_in_crashes_while_it_takes_the_bytes() {
+    play(&keys_only(None), async |s| {
+        s.settle_with_slots().await;
+        send_all(&s, 0, (0..40).map(|key| format!("SET session{key} {}", noise(key, 500)))).await;
+        pause(1_000).await;
+        let crash = async {
+            pause(60).await;
+            s.power_off(1).await;
+        };
+        futures_util::future::join(s.stop(3), crash).await;
+        pause(10_000).await;
+        let read_all = async || send_all(&s, 0, (0..40).map(|key| format!("GET session{key}"))).await;
+        assert!(read_all().await.contains(&Reply::Nil), "the crash has interrupted the hand-over");
+        for daemon in [1, 3] {
+            s.restart(daemon, true).await;
+            pause(10_000).await;
+        }
+        for (key, reply) in (0..).zip(read_all().await) {
+            assert_eq!(reply.to_string(), noise(key, 500));
+        }
+    });
+}
+
 /// Every region reads one key all the time, and fills it with a value of its own after a miss. Returns the number of fills.
 fn fills_of_a_hot_key(read: &'static str, mutation: Option<Mutation>) -> usize {
     play(&keys_only(mutation), async move |s| {

@@ -74,6 +74,7 @@ impl<D: Deployment> Applications<'_, D> {
     /// A map is written whole, and then touched. Its field `extra` comes and goes.
     pub(super) async fn api_map(&self, region: usize) -> Option<()> {
         let key = format!("map:{}", self.below(MAPS));
+        self.history.borrow_mut().touch(&key);
         match self.below(10) {
             0 | 1 => {}
             2 | 3 => return self.update_map(region, &key, ApiCall::RemoveField("extra"), None).await,

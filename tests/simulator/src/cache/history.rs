@@ -26,7 +26,7 @@ impl Write {
 
 pub(super) struct History {
     writes: BTreeMap<String, Vec<Write>>,
-    /// The keys of a cache that evicts the least recently written, in that order, with their sizes.
+    /// The keys of a cache that evicts the least recently used, in that order, with their sizes.
     model: VecDeque<(String, u64)>,
     model_bytes_max: u64,
 }
@@ -45,6 +45,12 @@ impl History {
             self.model.pop_front();
         }
         self.writes.entry(key.to_owned()).or_default().push(write);
+    }
+
+    /// Records a use that does not create the key.
+    pub(super) fn touch(&mut self, key: &str) {
+        let used = self.model.iter().position(|(held, _)| held == key).and_then(|index| self.model.remove(index));
+        self.model.extend(used);
     }
 
     /// Accepts that the writes which ended in this time are lost.

@@ -188,6 +188,7 @@ impl<'a, D: Deployment> Applications<'a, D> {
     /// A hash is written whole, and then touched if it exists. Its field `extra` comes and goes.
     async fn hash(&self, region: usize) -> Option<()> {
         let key = format!("hash:{}", self.below(HASHES));
+        self.history.borrow_mut().touch(&key);
         let serial = self.next_serial();
         match self.below(10) {
             0..=2 => {
