@@ -313,6 +313,8 @@ pub enum Mutation {
     SpareNothing,
     /// C10: a logged write that was lost does not become an eviction.
     SkipLostWrites,
+    /// C10: a lost edit is not redone from the log.
+    IgnoreLoggedEdits,
     /// C10: a daemon uses a key that it may have lost without fetching it.
     ServeBeforeRecovery,
     /// C11: a key whose tombstone was forgotten is merged like any other.

@@ -295,7 +295,8 @@ pub(crate) struct StoredOperation<'a> {
     pub(crate) key: &'a [u8],
     pub(crate) version: Version,
     pub(crate) kind: Kind,
-    /// The encoded change. Present only if the sender cannot derive it from the record (sets, maps and registers).
+    /// The encoded change. Present if the sender cannot derive it from the record (sets, maps and registers), and for the small edits of a
+    /// cached value (C10).
     pub(crate) delta: Option<&'a [u8]>,
     /// The key of the request that made the change.
     pub(crate) request: Option<&'a [u8]>,

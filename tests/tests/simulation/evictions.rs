@@ -401,6 +401,35 @@ fn c10_a_write_that_a_crash_loses_before_it_is_sent_evicts_the_older_value() {
 }
 
 #[test]
+fn c10_sessions_and_counters_survive_a_crash_that_comes_before_their_edits_are_sent() {
+    let served = |mutation| {
+        with_small_daemon(mutation, async |s| {
+            for command in ["SET session user EX 8", "INCR count", "HSET cart a 1 b 1", "SET page old"] {
+                send(s, 0, CACHE, command).await;
+            }
+            pause(3_000).await;
+            s.cut(0, true);
+            for command in ["EXPIRE session 600", "INCR count", "HSET cart c 1", "SADD tag new", "SET page new", "EXPIRE page 600"] {
+                send(s, 0, CACHE, command).await;
+            }
+            pause(200).await;
+            s.power_off(0).await;
+            send(s, 1, CACHE, "INCR count").await;
+            s.cut(0, false);
+            s.restart(0, true).await;
+            pause(10_000).await;
+            let mut replies = Vec::new();
+            for command in ["GET session", "GET count", "HLEN cart", "SCARD tag", "EXISTS page"] {
+                replies.push(in_all_regions(s, command).await);
+            }
+            replies
+        })
+    };
+    assert_eq!(served(None), ["user", "3", "3", "1", "0"].map(|reply| [reply; 3]));
+    assert_eq!(served(Some(Mutation::IgnoreLoggedEdits)), ["nil", "nil", "0", "0", "0"].map(|reply| [reply; 3]));
+}
+
+#[test]
 fn c11_past_the_bound_a_deleted_key_stays_deleted_and_the_other_sides_key_stays() {
     let served = |mutation| {
         let tune: fn(&mut NodeOptions) = |options| options.hints.bytes_max = 4 << 10;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use foldhash::fast::RandomState;
-use isochrone_ident::{Hlc, NodeId, Slot, Version};
+use isochrone_ident::{Hlc, Kind, NodeId, Slot, Version};
 use isochrone_replica::internal::{ObjectChanges, has_several_lives};
 use isochrone_replica::{Causes, Record, RedisObject, Sequence};
 use isochrone_store::internal::{ReplicaStore, ReplicatedCache};
@@ -48,6 +48,11 @@ fn name_of(logged: &Logged) -> RecordName {
     (logged.ns.clone(), logged.kind, logged.key.clone())
 }
 
+/// The logged edits of a value are only for recovery (C10).
+fn is_sent_as_delta(logged: &Logged) -> bool {
+    logged.delta.is_some() && logged.kind != Kind::Value
+}
+
 impl<'a> BatchBuilder<'a> {
     pub(super) const fn new(log: &'a OperationLog, peer: NodeId) -> Self {
         Self { log, peer, sent_objects: BTreeMap::new(), read_bytes: 0 }
@@ -63,7 +68,7 @@ impl<'a> BatchBuilder<'a> {
         let is_needed = |logged: &Logged, peer| !view.is_removed(&logged.ns) && view.receives_writes(peer, &logged.ns, logged.slot);
         // The first and the last version of each key.
         let mut unsent = HashMap::with_capacity_and_hasher(page.operations.len(), RandomState::default());
-        for logged in page.operations.iter().filter(|logged| logged.delta.is_none() && is_needed(logged, self.peer)) {
+        for logged in page.operations.iter().filter(|logged| !is_sent_as_delta(logged) && is_needed(logged, self.peer)) {
             unsent.entry(name_of(logged)).or_insert([logged.version; 2])[1] = logged.version;
         }
         let mut gathered = GatheredBatch { through: sent, items: Vec::with_capacity(unsent.len()), answers: Vec::new() };
@@ -78,7 +83,7 @@ impl<'a> BatchBuilder<'a> {
                 prefetched = self.log.store.prefetch_logged(operations.as_slice());
             }
             let name = name_of(&logged);
-            let adds_item = || logged.delta.is_some() || unsent.contains_key(&name);
+            let adds_item = || is_sent_as_delta(&logged) || unsent.contains_key(&name);
             if bytes >= local.options.batch_bytes || (self.read_bytes >= READ_BYTES_MAX && adds_item()) {
                 return Ok(gathered);
             }
@@ -90,7 +95,7 @@ impl<'a> BatchBuilder<'a> {
                 gathered.answers.extend(self.stored_response(request)?);
             }
             let is_cache = view.is_evictable(&logged.ns) && local.has_cache_rules();
-            let bodies = if logged.delta.is_some() {
+            let bodies = if is_sent_as_delta(&logged) {
                 [None, self.delta_item(logged, &mut causes)?]
             } else if let Some(versions) = unsent.remove(&name) {
                 self.state_items(logged.slot, &name, versions, is_cache)?

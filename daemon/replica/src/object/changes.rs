@@ -12,6 +12,9 @@ use super::element::Dot;
 use super::{CollectionKind, RedisObject};
 use crate::{Delta, Record, State, Typed};
 
+/// Larger changes are not logged.
+const LOGGED_BYTES_MAX: usize = 512;
+
 /// The oldest part that the sender had.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct Anchor {
@@ -42,6 +45,27 @@ impl ObjectChanges {
         }
         let part = Arc::new(Typed::of_object(object.changes_since(node, since)));
         Some(Delta::of_changes(Self { part, anchor: Anchor { at: dot.at, node: dot.node, element } }))
+    }
+
+    /// What the operation log keeps of the edits of `node` after `since`, so that a crash does not cost their key (C10). It leaves out the
+    /// bytes of a string. `None` for a large collection, and for large changes.
+    #[must_use]
+    pub fn for_log(object: &RedisObject, node: NodeId, since: Hlc) -> Option<Delta> {
+        if object.element_count() > 0 && !object.is_small() {
+            return None;
+        }
+        let object = object.without_bytes();
+        let anchor = Anchor { at: object.base.hlc, node: object.base.node, element: None };
+        let delta = Self::since(&object, node, since)
+            .unwrap_or_else(|| Delta::of_changes(Self { part: Arc::new(Typed::of_object(object)), anchor }));
+        (delta.as_changes()?.part.bytes() <= LOGGED_BYTES_MAX).then_some(delta)
+    }
+
+    /// Whether [logged](Self::for_log) changes and `held` make the whole key.
+    #[must_use]
+    pub fn completes(&self, held: Option<&Record>) -> bool {
+        let is_whole = self.anchor.element.is_none() && !self.part.as_object().is_some_and(RedisObject::has_string);
+        is_whole || held.is_some_and(|held| self.builds_on(held))
     }
 
     /// The changes in a delta, if it is for a value.

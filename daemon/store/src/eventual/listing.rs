@@ -66,6 +66,7 @@ pub struct Logged {
     /// The version of the write.
     pub version: Version,
     /// The delta, for a set, map or register that was changed on this daemon. For other kinds, replicas need only the record.
+    /// A cached value may have its small edits here, for recovery after a crash.
     pub delta: Option<Delta>,
     /// The key of the request that made the write, if it had one.
     pub request: Option<RequestKey>,

@@ -59,6 +59,7 @@ impl CacheHost for NodeCacheHost {
         let spares_keys =
             is_partitioned && node.store.forgotten_through().is_none() && !local.options.has_planted_bug(Mutation::SpareNothing);
         Some(ClusterConditions {
+            node: local.id(),
             form,
             is_starting: local.home.phase().is_starting(),
             unreachable,

@@ -1,7 +1,7 @@
 //! A cache that has lost entries is a replica that is behind (C10).
 //!
 //! ```text
-//!   a loss ──> restore: each logged write that is missing is fetched, or else evicted ──> replication continues
+//!   a loss ──> restore: each logged write that is missing is fetched, redone, or else evicted ──> replication continues
 //!          └─> compare with every member, twice. Until the first time, keys are fetched before they are used
 //! ```
 //!
@@ -16,8 +16,8 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use isochrone_ident::{Hlc, Kind, NodeId, Slot, StoreId, WallMicros, lock};
-use isochrone_replica::internal::includes_write;
-use isochrone_replica::{Record, Sequence, supersedes};
+use isochrone_replica::internal::{ObjectChanges, includes_write};
+use isochrone_replica::{Entry, Record, Sequence, supersedes};
 use isochrone_store::internal::{KeyTag, ReplicaStore, ReplicatedCache};
 use isochrone_store::{FactKey, Logged, Store};
 use serde::{Deserialize, Serialize};
@@ -336,12 +336,26 @@ impl StateExchange {
         !matches!(self.store.peek(*slot, ns, *kind, key.as_bytes()), Ok(Some(held)) if includes_write(&held, *version))
     }
 
+    /// The edits in a log entry, if the store lacks them and has the rest of their key.
+    fn logged_edits(&self, logged: &Logged) -> Option<Entry> {
+        let Logged { slot, ns, kind, key, delta, .. } = logged;
+        let changes = ObjectChanges::of(delta.as_ref()?)?;
+        let held = self.store.peek(*slot, ns, *kind, key.as_bytes()).ok()?;
+        if !self.has_lost(logged) || !changes.completes(held.as_ref()) {
+            return None;
+        }
+        Some(Entry { ns: ns.clone(), kind: *kind, key: key.clone(), record: changes.to_record() })
+    }
+
     async fn restore(self: &Arc<Self>, lost: Vec<Logged>) -> Result<(), ExchangeError> {
         while self.local.home.phase() == HomePhase::Connecting {
             sleep(HAND_OVER_POLL).await;
         }
         let name_of = |logged: &Logged| (logged.ns.clone(), logged.kind, logged.key.clone());
         self.merge_from_replicas(&BTreeSet::from_iter(lost.iter().map(name_of))).await;
+        if !self.local.options.has_planted_bug(Mutation::IgnoreLoggedEdits) {
+            self.merge(None, lost.iter().filter_map(|logged| self.logged_edits(logged)).collect()).await?;
+        }
         let gone =
             BTreeMap::from_iter(lost.iter().filter(|logged| self.has_lost(logged)).map(|logged| (name_of(logged), logged.version.hlc)));
         tracing::info!(writes = lost.len(), evicted = gone.len(), "restored logged writes that the cache had lost");

@@ -19,6 +19,8 @@ pub enum EvictionForm {
 /// The state of the cluster during one commit.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterConditions {
+    /// This daemon.
+    pub node: NodeId,
     /// How evictions are replicated.
     pub form: EvictionForm,
     /// Whether the daemon has yet to learn which keys are in use. It then evicts as late as it can.

@@ -37,11 +37,13 @@ pub(crate) struct ClaimedWrite {
 }
 
 /// The state of a dirty value when a commit claimed it.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub(crate) struct ClaimedValue {
     pub(crate) version: Version,
     /// Whether it must be appended to the operation log.
     pub(crate) is_unlogged: bool,
+    /// The encoded edits that its log entry keeps (C10).
+    pub(crate) edits: Option<Vec<u8>>,
 }
 
 /// Facts that are set with a commit.

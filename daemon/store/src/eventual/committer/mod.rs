@@ -407,7 +407,7 @@ impl EventualCommitter {
         let mut work = CommitWork::on(&layers, &self.state, &self.counting, &self.options, &self.shared, inputs.formats);
         work.limit_disk_bytes(inputs.disk_bytes);
         work.set_facts(&batch.facts);
-        let last_registered = batch.claimed.iter().filter_map(|claimed| work.register(&claimed.pending, claimed.value?)).max();
+        let last_registered = batch.claimed.iter().filter_map(|claimed| work.register(&claimed.pending, claimed.value.as_ref()?)).max();
         let results = batch.jobs.iter().map(|job| job.apply(&mut work, &self.shared)).collect::<Result<_, _>>()?;
         let is_spilling = work.spill(&batch.to_spill, self.keeper.spilled_bytes_max())?;
         let needs_cleanup = work.clean_up(inputs.trim_through, inputs.now)? || is_spilling;

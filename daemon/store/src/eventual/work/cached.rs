@@ -17,12 +17,13 @@ const MIGRATED_BYTES_MAX: usize = 4 << 20;
 
 impl CommitWork<'_> {
     /// Registers a direct write. Returns its position in the operation log, if it is logged.
-    pub(crate) fn register(&mut self, pending: &PendingWrite, value: ClaimedValue) -> Option<Sequence> {
+    pub(crate) fn register(&mut self, pending: &PendingWrite, value: &ClaimedValue) -> Option<Sequence> {
         let PendingWrite { slot, ns, kind, key, .. } = pending;
-        let ClaimedValue { version, is_unlogged } = value;
+        let ClaimedValue { version, is_unlogged, .. } = *value;
+        let delta = value.edits.as_deref();
         let kind = *kind;
         self.registered.push(Changed { slot: *slot, ns: ns.clone(), kind, key: key.clone(), version, live: true, removed: false });
-        let operation = StoredOperation { slot: *slot, ns: ns.as_str(), key: key.as_bytes(), version, kind, delta: None, request: None };
+        let operation = StoredOperation { slot: *slot, ns: ns.as_str(), key: key.as_bytes(), version, kind, delta, request: None };
         is_unlogged.then(|| self.append(&operation))
     }
 

@@ -227,7 +227,7 @@ impl CacheKeeper {
         let version = record.map_or(made, |record| record.version);
         let issued = (earlier != Some(made)).then_some(made.hlc);
         let pending = PendingWrite { slot, ns, kind, key, ended: CommitListener::none(), issued };
-        self.unlogged.push(ClaimedWrite { pending, value: Some(ClaimedValue { version, is_unlogged: true }) });
+        self.unlogged.push(ClaimedWrite { pending, value: Some(ClaimedValue { version, is_unlogged: true, edits: None }) });
     }
 
     /// The version for the eviction of an entry, if it must be logged and can be.

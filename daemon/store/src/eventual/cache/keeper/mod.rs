@@ -17,6 +17,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use isochrone_ident::{Hlc, Slot, Version, WallMicros, lock};
+use isochrone_replica::internal::ObjectChanges;
+use isochrone_replica::is_object_version;
 
 use super::block::BlockPosition;
 use super::entries::{EntryFlags, SlotEntries, Ticket};
@@ -25,6 +27,7 @@ use super::pending::{ClaimedValue, ClaimedWrite, PendingFacts};
 use super::policies::CachePolicies;
 use super::{Cache, ClusterConditions};
 use super::{EvictionForm, UseReport};
+use crate::codec::encode;
 use crate::eventual::cached_read::{PREFETCH_KEYS, PrefetchList};
 use crate::eventual::work::RecordToSpill;
 pub(crate) use eviction::Evictions;
@@ -112,7 +115,23 @@ impl CacheKeeper {
         self.track(slot, entries, position);
         let flags = &mut entries.state_mut(position).flags;
         flags.set(EntryFlags::NEW, false);
-        ClaimedValue { is_unlogged: flags.set(EntryFlags::UNLOGGED, false), version: entries.version_at(position) }
+        let is_unlogged = flags.set(EntryFlags::UNLOGGED, false);
+        let version = entries.version_at(position);
+        let edits = if is_unlogged && is_object_version(version) { self.edits_to_log(entries, position) } else { None };
+        ClaimedValue { version, is_unlogged, edits }
+    }
+
+    /// A key that keeps changing is never flushed, and always has an edit that no peer has received. Each crash would evict it.
+    fn edits_to_log(&self, entries: &SlotEntries, position: usize) -> Option<Vec<u8>> {
+        let conditions = self.conditions.as_ref()?;
+        if conditions.form != EvictionForm::Record
+            || entries.has(position, EntryFlags::FLUSHED)
+            || entries.has(position, EntryFlags::MEMORY_ONLY)
+        {
+            return None;
+        }
+        let record = entries.copy_at(position)?;
+        Some(encode(&ObjectChanges::for_log(record.as_object()?, conditions.node, conditions.delivered_through)?))
     }
 
     /// Requeues the pending writes of a failed commit for the next one.
