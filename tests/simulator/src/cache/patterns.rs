@@ -1,7 +1,7 @@
 //! What applications do with a cache. Each pattern checks what its application relies on.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -25,8 +25,8 @@ const LIMIT: u64 = 5;
 const PERMITS: usize = 2;
 
 const TOUCH: &str = "if redis.call('exists',KEYS[1])==1 then redis.call('hset',KEYS[1],ARGV[1],ARGV[2]) end";
-const INVALIDATE: &str =
-    "for _,key in ipairs(redis.call('smembers',KEYS[1])) do redis.call('del',key) end return redis.call('del',KEYS[1])";
+const INVALIDATE: &str = "local keys=redis.call('smembers',KEYS[1]) for _,key in ipairs(keys) do redis.call('del',key) end \
+     redis.call('del',KEYS[1]) return keys";
 const FIXED_WINDOW: &str = "local n=redis.call('incr',KEYS[1]) if n==1 then redis.call('pexpire',KEYS[1],ARGV[1]) end return n";
 const SLIDING_WINDOW: &str = "redis.call('zremrangebyscore',KEYS[1],0,ARGV[1]-1000) local n=redis.call('zcard',KEYS[1]) \
      if n<tonumber(ARGV[3]) then redis.call('zadd',KEYS[1],ARGV[1],ARGV[2]) redis.call('pexpire',KEYS[1],3000) end return n";
@@ -52,7 +52,8 @@ pub struct Applications<'a, D> {
     pub report: RefCell<Report>,
     pub(super) history: RefCell<History>,
     pub(super) regions: RefCell<Vec<RegionState>>,
-    pub(super) tagged: RefCell<Vec<String>>,
+    /// The tagged entries, with the regions that have written or deleted each, and when.
+    pub(super) tagged: RefCell<BTreeMap<String, Vec<(usize, Duration)>>>,
     /// Whether a load balancer would send clients to each daemon.
     pub(super) is_up: Vec<Cell<bool>>,
     pub(super) in_flight: Vec<Cell<usize>>,
@@ -217,17 +218,24 @@ impl<'a, D: Deployment> Applications<'a, D> {
         let entry = format!("entry:{}", self.next_serial());
         let commands = vec!["MULTI".into(), format!("SET {entry} 1 EX 300"), format!("SADD tag:{tag} {entry}"), "EXEC".into()];
         self.pipeline(region, DATA, commands).await?;
-        self.tagged.borrow_mut().push(entry);
+        self.tagged.borrow_mut().entry(entry).or_default().push((region, self.now()));
         Some(())
     }
 
     pub(super) async fn invalidate(&self, region: usize, tag: usize) -> Option<()> {
         let reply = self.send(region, DATA, format!("EVAL \"{INVALIDATE}\" 1 tag:{tag}")).await;
-        if reply.is_none() {
+        let mut tagged = self.tagged.borrow_mut();
+        let Some(Reply::Array(deleted)) = reply else {
             // A crash may have interrupted it between the set and the entries.
-            self.tagged.borrow_mut().clear();
+            tagged.clear();
+            return None;
+        };
+        for entry in deleted.iter().filter_map(Reply::text) {
+            if let Some(writes) = tagged.get_mut(entry) {
+                writes.push((region, self.now()));
+            }
         }
-        reply.map(drop)
+        Some(())
     }
 
     async fn session(&self, region: usize) -> Option<()> {

@@ -121,10 +121,18 @@ impl<D: Deployment> Applications<'_, D> {
                 let lost = self.kill(daemon).await;
                 sleep(lasts).await;
                 self.deployment.remove(daemon).await;
+                self.allow_loss_of_durable_writes(daemon, &lost);
                 self.start(daemon).await;
                 self.history.borrow_mut().allow_loss(&lost);
             }
         }
+    }
+
+    /// A disk that is destroyed may have the only copy of its last writes, and so of a part of a transaction.
+    fn allow_loss_of_durable_writes(&self, daemon: usize, lost: &std::ops::Range<Duration>) {
+        let regions = self.scale.regions;
+        let may_be_lost = |(region, at): &(usize, Duration)| lost.contains(at) && (*region == daemon % regions || regions > REPLICAS);
+        self.tagged.borrow_mut().retain(|_, writes| !writes.iter().any(may_be_lost));
     }
 
     async fn move_away_and_back(&self, daemon: usize) {
@@ -206,7 +214,7 @@ impl<D: Deployment> Applications<'_, D> {
         self.catch_up().await?;
         self.caught_up_at.set(self.now());
         self.history.borrow_mut().settle();
-        let entries = self.tagged.take();
+        let entries = Vec::from_iter(self.tagged.take().into_keys());
         let mut served = BTreeMap::new();
         for region in 0..self.scale.regions {
             self.verify_values(region, &mut served).await?;
