@@ -145,7 +145,9 @@ impl RedisObject {
         let latest = changes().map(|&(node, at)| Dot { at, node }).fold(Dot::of(self.base), Dot::max);
         let closeness = |at: Hlc| VERSIONED_WINDOW.saturating_sub(latest.at.0.saturating_sub(at.0));
         let others = VERSIONED_WRITERS.saturating_sub(changes().count() as u64) * closeness(self.base.hlc);
-        let progress = changes().fold(others, |sum, (_, at)| sum.saturating_add(closeness(*at)));
+        // A write can have the very time of an eviction's base, and would then add no closeness.
+        let survivors = if evictors.is_empty() { 0 } else { self.writers.len() as u64 };
+        let progress = changes().fold(others + survivors, |sum, (_, at)| sum.saturating_add(closeness(*at)));
         Version { hlc: latest.at, node: latest.node, incarnation: Incarnation(OBJECT_BIT | progress.min(OBJECT_BIT - 1)) }
     }
 

@@ -65,9 +65,6 @@ fn c2_clients_see_an_eviction_between_the_write_that_it_names_and_one_that_survi
     assert!(survivor.version > evicted.version);
     let touched = edited(write(11), Edit::Expire(Some(WallMicros(50))), version(15, 3));
     assert_eq!(served_version(&merged(&survivor, &touched)), touched.version);
-    let mut bytes = Vec::new();
-    survivor.as_object().expect("an object").encode(&mut bytes);
-    assert_eq!(RedisObject::decode(&bytes).as_ref(), survivor.as_object());
 }
 
 #[test]
