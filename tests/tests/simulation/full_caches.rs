@@ -23,7 +23,7 @@ fn assert_caught(pinned: &[(Mutation, u64)], kind: Wrong) {
 
 #[test]
 fn c3_a_planted_bug_makes_a_restart_visible() {
-    assert_caught(&[(Mutation::NoHandOver, 5)], Wrong::VisibleRestart);
+    assert_caught(&[(Mutation::NoHandOver, 6)], Wrong::VisibleRestart);
 }
 
 #[test]
