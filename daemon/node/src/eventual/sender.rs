@@ -8,7 +8,6 @@ use std::time::Duration;
 use isochrone_gossip::{ChannelSender, PeerBytes, Traffic};
 use isochrone_ident::{Epoch, NodeId, lock};
 use isochrone_replica::{Frontier, Pass, ReportedWatermarks, Sequence};
-use isochrone_store::internal::UseReport;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -320,7 +319,7 @@ impl ReplicationStream<'_> {
             Some(earlier) if earlier == self.epoch => BTreeMap::new(),
             earlier => self.context.all_uses(self.peer, earlier.is_some()),
         };
-        reports.insert(UseReport::Used, self.context.take_uses(self.peer));
+        reports.extend(self.context.take_uses(self.peer));
         for (report, tags) in reports {
             for tags in tags.chunks(TAGS_MAX / 8) {
                 self.out.send(wire::encode(&ReplicationMessage::Uses(report, KeyTags::of(tags.to_vec())))).await?;

@@ -17,7 +17,7 @@ use crate::cluster::view::ClusterView;
 use crate::eventual::log::OperationLog;
 use crate::options::Mutation;
 
-/// The bitmap of reported keys has 1 MiB. Keys that share a bit do so for one pass.
+/// The bitmap of a pass has 1 MiB. Keys that share a bit do so for one pass.
 const REPORTED_BITS: u32 = 23;
 /// The most tags that wait in one queue, and that one message has. Others are reported in a later pass.
 pub(crate) const TAGS_MAX: usize = 1 << 16;
@@ -25,17 +25,20 @@ const PASSES_PER_TURNOVER: u64 = 4;
 /// Other replicas may turn over faster than this daemon.
 const PASS_MAX: Duration = Duration::from_secs(60);
 
+type UseReports = BTreeMap<UseReport, Vec<KeyTag>>;
+
 #[derive(Default)]
 struct UseQueues {
-    unsorted: Vec<KeyTag>,
-    by_peer: BTreeMap<NodeId, Vec<KeyTag>>,
+    unsorted: Vec<(UseReport, KeyTag)>,
+    by_peer: BTreeMap<NodeId, UseReports>,
     /// The cache's turnover and the time at this pass's first report.
     pass_began: Option<(u64, Instant)>,
 }
 
 #[derive(Default)]
 pub(crate) struct KeyUses {
-    reported: OnceLock<Box<[AtomicU64]>>,
+    /// The keys that were reported in this pass and the previous one, by the parity of the pass.
+    reported: [OnceLock<Box<[AtomicU64]>>; 2],
     pass: AtomicU64,
     queues: Mutex<UseQueues>,
 }
@@ -49,19 +52,39 @@ impl KeyUses {
         }
     }
 
-    fn record_tag(&self, tag: KeyTag) {
-        let words = self.reported.get_or_init(|| (0..1 << (REPORTED_BITS - 6)).map(|_| AtomicU64::new(0)).collect());
-        let multiplier = (2 * self.pass.load(Ordering::Relaxed) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    fn bitmap(&self, pass: u64) -> &[AtomicU64] {
+        self.reported[(pass % 2) as usize].get_or_init(|| (0..1 << (REPORTED_BITS - 6)).map(|_| AtomicU64::new(0)).collect())
+    }
+
+    /// A key's word and mask in the bitmap of a pass.
+    fn bit(&self, tag: KeyTag, pass: u64) -> (&AtomicU64, u64) {
+        let multiplier = (pass << 1 | 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let bit = u64::from(tag.0).wrapping_mul(multiplier) >> (u64::BITS - REPORTED_BITS);
-        let word = &words[(bit / 64) as usize];
-        if word.load(Ordering::Relaxed) >> (bit % 64) & 1 != 0 {
+        (&self.bitmap(pass)[(bit / 64) as usize], 1 << (bit % 64))
+    }
+
+    fn record_tag(&self, tag: KeyTag) {
+        let pass = self.pass.load(Ordering::Relaxed);
+        let (word, mask) = self.bit(tag, pass);
+        if word.load(Ordering::Relaxed) & mask != 0 {
             return;
         }
+        let (earlier_word, earlier_mask) = self.bit(tag, pass.wrapping_sub(1));
+        let report = if earlier_word.load(Ordering::Relaxed) & earlier_mask == 0 { UseReport::Used } else { UseReport::Repeated };
         let mut queues = lock(&self.queues);
         if queues.unsorted.len() < TAGS_MAX {
-            word.fetch_or(1 << (bit % 64), Ordering::Relaxed);
-            queues.unsorted.push(tag);
+            word.fetch_or(mask, Ordering::Relaxed);
+            queues.unsorted.push((report, tag));
         }
+    }
+
+    /// The caller holds the lock of the queues.
+    fn end_pass(&self) {
+        let next = self.pass.load(Ordering::Relaxed) + 1;
+        for word in self.bitmap(next) {
+            word.store(0, Ordering::Relaxed);
+        }
+        self.pass.store(next, Ordering::Relaxed);
     }
 }
 
@@ -77,10 +100,7 @@ impl OperationLog {
         let UseQueues { unsorted, by_peer, pass_began } = &mut *queues;
         let (admitted, keys) = self.store.turnover();
         if pass_began.take_if(|(before, at)| admitted - *before > keys / PASSES_PER_TURNOVER || at.elapsed() >= PASS_MAX).is_some() {
-            self.uses.pass.fetch_add(1, Ordering::Relaxed);
-            for word in self.uses.reported.get().into_iter().flatten() {
-                word.store(0, Ordering::Relaxed);
-            }
+            self.uses.end_pass();
         }
         let tags = std::mem::take(unsorted);
         if tags.is_empty() || self.local.options.has_planted_bug(Mutation::KeepUsesLocal) {
@@ -88,9 +108,9 @@ impl OperationLog {
         }
         pass_began.get_or_insert_with(|| (admitted, Instant::now()));
         let view = self.local.view.load();
-        for tag in tags {
+        for (report, tag) in tags {
             for peer in replicas_of(&view, tag.slot()) {
-                let queue = by_peer.entry(peer).or_default();
+                let queue = by_peer.entry(peer).or_default().entry(report).or_default();
                 if queue.len() < TAGS_MAX {
                     queue.push(tag);
                 }
@@ -102,19 +122,21 @@ impl OperationLog {
             by_peer.keys().for_each(|peer| self.idle.request(*peer));
         }
         drop(queues);
-        self.store.record_uses(UseReport::Used, &own);
+        for (report, tags) in own {
+            self.store.record_uses(report, &tags);
+        }
     }
 
     /// The reports that wait for `peer`.
-    pub(crate) fn take_uses(&self, peer: NodeId) -> Vec<KeyTag> {
+    pub(crate) fn take_uses(&self, peer: NodeId) -> UseReports {
         self.sort_uses();
         lock(&self.uses.queues).by_peer.remove(&peer).unwrap_or_default()
     }
 
     /// Every key of `peer` that is known here to have been used. It needs all after a restart or a partition, and in a move those of
     /// the slots that it gains. It knows the others better: credits are spent only where the cache is full.
-    pub(crate) fn all_uses(&self, peer: NodeId, only_gained: bool) -> BTreeMap<UseReport, Vec<KeyTag>> {
-        let mut reports: BTreeMap<UseReport, Vec<KeyTag>> = BTreeMap::new();
+    pub(crate) fn all_uses(&self, peer: NodeId, only_gained: bool) -> UseReports {
+        let mut reports = UseReports::new();
         if self.store.turnover().1 == 0 || self.local.options.has_planted_bug(Mutation::KeepUsesLocal) {
             return reports;
         }
@@ -126,5 +148,23 @@ impl OperationLog {
             reports.entry(report).or_default().push(tag);
         }
         reports
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn c9_a_key_is_reported_once_in_a_pass_and_as_repeated_if_the_previous_pass_had_it() {
+        let uses = KeyUses::default();
+        for reads in [3, 1, 2, 0, 1] {
+            for _ in 0..reads {
+                uses.record_tag(KeyTag(7));
+            }
+            uses.end_pass();
+        }
+        let reports = Vec::from_iter(lock(&uses.queues).unsorted.iter().map(|(report, _)| *report));
+        assert_eq!(reports, [UseReport::Used, UseReport::Repeated, UseReport::Repeated, UseReport::Used]);
     }
 }

@@ -37,7 +37,7 @@ impl KeyTag {
 /// A report stands for any number of reads, and the next one may take several passes. So each one doubles the second count.
 ///
 /// A replica that gains slots or catches up can make dozens of passes at once. So an entry that has reached the maximum is *hot*: it spends
-/// its local credits slowly, and one report restores the others.
+/// its local credits slowly, and one report restores the others. Only repeated use makes it so, or a scan by several regions would.
 ///
 /// ```text
 ///   hot (1 bit) | shared credits plus one, or 0 if it was never used (5 bits) | local credits (2 bits)
@@ -48,6 +48,7 @@ pub(super) struct Credits(u8);
 impl Credits {
     const LOCAL_MAX: u8 = 3;
     const SHARED_MAX: u8 = 30;
+    const UNREPEATED_MAX: u8 = 7;
     const HOT: u8 = 1 << 7;
     const SHARED_PER_LOCAL: u8 = Self::SHARED_MAX / Self::LOCAL_MAX;
 
@@ -81,9 +82,11 @@ impl Credits {
     }
 
     pub(super) fn add_shared(&mut self, report: UseReport) {
+        let doubled = 2 * self.shared() + 1;
         match report {
-            UseReport::Used if self.is_hot() => self.set(self.local(), Self::SHARED_MAX),
-            UseReport::Used => self.set(self.local(), 2 * self.shared() + 1),
+            UseReport::Used | UseReport::Repeated if self.is_hot() => self.set(self.local(), Self::SHARED_MAX),
+            UseReport::Used => self.set(self.local(), doubled.min(Self::UNREPEATED_MAX).max(self.shared())),
+            UseReport::Repeated => self.set(self.local(), doubled),
             // This daemon has not been serving the key, so the uses may be those of its own region.
             UseReport::Credits(credits) => self.set(self.local().max(credits.div_ceil(Self::SHARED_PER_LOCAL)), self.shared().max(credits)),
         }
@@ -107,10 +110,12 @@ impl Credits {
 /// What a daemon reports of some keys. This is part of the wire format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub enum UseReport {
-    /// Its clients have used them again.
+    /// Its clients have read them in this pass, and not in the previous one.
     Used,
     /// They would survive this many passes of its eviction policy.
     Credits(u8),
+    /// Its clients have read them in two passes in a row. A write counts as much.
+    Repeated,
 }
 
 /// A live value in the cache.
@@ -185,7 +190,7 @@ mod tests {
     #[test]
     fn c9_one_report_restores_a_hot_entry_after_a_burst_of_passes() {
         for (reports, expected) in [(4, 1), (5, Credits::SHARED_MAX)] {
-            let mut credits = after(&vec![UseReport::Used; reports], 30);
+            let mut credits = after(&vec![UseReport::Repeated; reports], 30);
             assert!(credits.was_used() && credits.shared() == 0);
             credits.add_shared(UseReport::Used);
             assert_eq!(credits.shared(), expected);
@@ -194,9 +199,14 @@ mod tests {
     }
 
     #[test]
+    fn c9_a_scan_by_many_daemons_makes_no_entry_hot() {
+        assert_eq!(after(&[UseReport::Used; 20], 0).reported(), Credits::UNREPEATED_MAX);
+    }
+
+    #[test]
     fn c8_a_new_replica_keeps_the_bytes_of_a_hot_entry_longer_than_others() {
         let passes_with_bytes = |reports| {
-            let handed_over = UseReport::Credits(after(&vec![UseReport::Used; reports], 1).reported());
+            let handed_over = UseReport::Credits(after(&vec![UseReport::Repeated; reports], 1).reported());
             (0..).find(|passes| after(&[handed_over], *passes).local() == 0)
         };
         assert_eq!([3, 5].map(passes_with_bytes), [Some(1), Some(30)]);

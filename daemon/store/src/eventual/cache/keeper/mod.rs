@@ -189,7 +189,7 @@ impl CacheKeeper {
             if state.flags.has(EntryFlags::TRACKED) {
                 state.credits.add_local(1);
                 if self.form() == Some(EvictionForm::Record) {
-                    state.credits.add_shared(UseReport::Used);
+                    state.credits.add_shared(UseReport::Repeated);
                 }
             }
             entries.claim_early_use(position);
