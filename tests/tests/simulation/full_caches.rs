@@ -103,6 +103,61 @@ fn c5_a_member_survives_a_delete_although_a_later_change_has_arrived_before_it()
     assert_eq!(members(Some(Mutation::UnorderedChanges)), ["[]"; 2]);
 }
 
+/// Daemon 0 is partitioned while its neighbour 3, the replica of half of the tags, is down. It has read copies of the even ones.
+#[test]
+fn c5_a_delete_that_reaches_no_replica_removes_only_the_members_from_before_the_partition() {
+    play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(None) }, async |s| {
+        s.settle_with_slots().await;
+        let for_all_tags = async |daemon, command: &str| {
+            let mut replies = Vec::new();
+            for tag in 0..24 {
+                replies.push(send(&s, daemon, [CACHE, DATA][tag / 12], &command.replace('#', &tag.to_string())).await);
+            }
+            replies
+        };
+        for_all_tags(1, "SADD tag# stable").await;
+        pause(3_000).await;
+        s.stop(3).await;
+        for_all_tags(2, "SADD tag# seen").await;
+        for_all_tags(2, "SET entry# 1").await;
+        pause(2_000).await;
+        for tag in (0..48).step_by(2).map(|tag| tag % 24) {
+            http(&s, 0, &format!("/v1/kv/{}/tag{tag}", ["cache", "data"][tag / 12]), "").await;
+        }
+        s.cut(0, true);
+        pause(5_000).await;
+        for_all_tags(1, "SADD tag# unseen").await;
+        pause(1_000).await;
+        for_all_tags(0, "DEL tag# entry#").await;
+        s.cut(0, false);
+        pause(15_000).await;
+        assert_eq!(for_all_tags(1, "SMEMBERS tag#").await, ["[unseen]"; 24]);
+        assert_eq!(for_all_tags(1, "EXISTS entry#").await, ["0"; 24]);
+    });
+}
+
+/// Daemon 0 runs a script on keys of both daemons of its region. A tag gets its first member between the lock and the commit.
+#[test]
+fn c5_a_script_that_found_a_set_missing_deletes_no_member_that_has_arrived_since() {
+    const TAKE: &str = "local members=redis.call('smembers',KEYS[1]) redis.call('del',unpack(KEYS)) return members";
+    play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(None) }, async |s| {
+        s.settle_with_slots().await;
+        s.set_delay([0, 3], Duration::from_millis(250));
+        pause(5_000).await;
+        for tag in 0..12 {
+            let database = [CACHE, DATA][tag % 2];
+            let add = async {
+                pause(350).await;
+                send(&s, 1, database, &format!("SADD tag{tag} entry")).await
+            };
+            let (taken, _) = join(send(&s, 0, database, &format!("EVAL \"{TAKE}\" 7 tag{tag} a b c d e f")), add).await;
+            pause(1_000).await;
+            let left = send(&s, 1, database, &format!("SMEMBERS tag{tag}")).await;
+            assert!(taken == "[entry]" || left == "[entry]", "tag{tag}: {taken} and {left}");
+        }
+    });
+}
+
 /// Three regions of one daemon. Daemon 0 has budgets of 64 KiB for the cache and 1 MiB for durable data.
 pub(crate) fn with_small_daemon<T: 'static>(mutation: Option<Mutation>, script: impl AsyncFnOnce(&Scenario) -> T + 'static) -> T {
     play(&Plan { cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {

@@ -22,7 +22,7 @@ const LOG_PAGE: usize = 512;
 /// The number of large Redis objects for which a stream remembers what it has sent.
 const SENT_OBJECTS_MAX: usize = 1024;
 /// A larger Redis object is sent as its changes.
-const WHOLE_BYTES_MAX: usize = 256;
+pub(super) const WHOLE_BYTES_MAX: usize = 256;
 /// A batch ends once the records that were read for it reach this size, even if their changes are small.
 const READ_BYTES_MAX: usize = 2 << 20;
 /// A write of this age was held up by an outage.

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use isochrone_replica::internal::ObjectChanges;
 use tokio::sync::watch;
 
+use super::batch_builder::WHOLE_BYTES_MAX;
 use super::pull::RecordName;
 use crate::wire::error::ExchangeError;
 use crate::wire::{ItemBody, ReplicationItem};
@@ -33,7 +34,7 @@ impl ChangeOrder {
     /// Takes from a batch the changes that must wait. Call it for each batch, in stream order.
     pub(super) fn enter(&mut self, items: &mut Vec<ReplicationItem>) -> BatchTurn {
         let is_large = |item: &&ReplicationItem| match &item.what {
-            ItemBody::State(record) => record.as_object().is_some_and(|object| !object.is_small()),
+            ItemBody::State(record) => record.as_object().is_some_and(|object| !object.is_small() || object.bytes() > WHOLE_BYTES_MAX),
             _ => is_changes(item),
         };
         let names = Vec::from_iter(items.iter().filter(is_large).map(name_of));

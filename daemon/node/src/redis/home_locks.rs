@@ -30,8 +30,8 @@ const PINNED_BYTES_MAX: usize = 16 << 20;
 /// What a home holds for one batch.
 pub(super) struct LockedKeys {
     pub(super) guards: BTreeMap<Slot, SlotGuard>,
-    /// The records that the batch has read. Its changes apply to them even if they are evicted meanwhile (C2).
-    pub(super) records: BTreeMap<Key, Record>,
+    /// The records that the batch has read. Its changes apply to them, whatever is evicted or received meanwhile (C2, C5).
+    pub(super) records: BTreeMap<Key, Option<Record>>,
     /// The view in which this daemon is their home. A new home waits for the batch, so its part commits here in any case (C3).
     pub(super) view: Arc<ClusterView>,
     pinned_bytes: usize,
@@ -205,7 +205,7 @@ impl RedisPath {
             let record_bytes = record.as_ref().map_or(0, Record::bytes);
             bytes += record_bytes;
             // A plain value is deleted in the same way whatever has become of it.
-            if let Some(record) = record.as_ref().filter(|record| !is_for_delete || record.as_object().is_some())
+            if (!is_for_delete || record.as_ref().is_some_and(|record| record.as_object().is_some()))
                 && locked.pinned_bytes + record_bytes <= PINNED_BYTES_MAX
             {
                 locked.pinned_bytes += record_bytes;

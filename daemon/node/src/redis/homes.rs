@@ -31,7 +31,7 @@ impl RecentWrites {
         }
     }
 
-    fn last(&self, slot: Slot) -> Option<ForwardedWrite> {
+    pub(super) fn last(&self, slot: Slot) -> Option<ForwardedWrite> {
         *lock(&self.0[slot.index()])
     }
 }

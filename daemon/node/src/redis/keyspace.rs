@@ -84,7 +84,7 @@ pub(super) struct BatchKeys<'a> {
     last_position: usize,
     pub(super) guards: BTreeMap<Slot, SlotGuard>,
     /// The records that another daemon has read under these locks.
-    pub(super) pinned: BTreeMap<Key, Record>,
+    pub(super) pinned: BTreeMap<Key, Option<Record>>,
     listings: BTreeMap<ListingRequest, Listing>,
     /// The listing that a suspended script waits for. It is used once.
     script_listing: Option<(ListingRequest, Listing)>,
@@ -268,13 +268,11 @@ impl<'a> BatchKeys<'a> {
             (false, true) => KeyAccess::Inspect,
             (false, false) => KeyAccess::Use,
         };
-        let mut record = path.read_local(loaded)?;
-        if let Some(pinned) = self.pinned.get(&loaded.key)
-            && record.as_ref().is_none_or(|record| record.version != pinned.version)
-        {
+        let mut record = match self.pinned.get(&loaded.key) {
             // The store merges the result with whatever has arrived since.
-            record = Some(pinned.clone());
-        }
+            Some(pinned) => pinned.clone(),
+            None => path.read_local(loaded)?,
+        };
         if is_for_delete || (self.ignores_strings && record.as_ref().is_some_and(|record| record.as_object().is_none())) {
             record = record.map(|record| path.without_value(loaded.spec, record));
         }

@@ -333,16 +333,22 @@ impl<'a> Execution<'a> {
         let Self { path, deadline, ref shape, .. } = *self;
         let router = self.keys.router;
         let has_watches = !self.batch.watched.is_empty();
-        let read = |(place, missing): (KeyPlace, LoadedKey<'a>)| async move {
+        let read = |(place, mut missing): (KeyPlace, LoadedKey<'a>)| async move {
             if shape.overwrites {
-                return Ok((place, missing));
+                return Ok::<_, Refusal>((place, missing));
             }
             let is_exact = is_exact || (has_watches && place == KeyPlace::Strong);
-            match router.read_at(path, LoadedKey::missing(missing.spec, missing.key.clone()), place, is_exact, deadline).await {
+            let read = router.read_at(path, LoadedKey::missing(missing.spec, missing.key.clone()), place, is_exact, deadline).await;
+            let mut loaded = match read {
                 // A partitioned region can still delete a key that it knows nothing about.
-                Err(_) if shape.needs_no_state && place == KeyPlace::Unreachable => Ok((place, missing)),
-                loaded => loaded.map(|loaded| (place, loaded)),
-            }
+                Err(_) if shape.needs_no_state && place == KeyPlace::Unreachable => {
+                    path.load_unread(router.view, &mut missing);
+                    missing
+                }
+                read => read?,
+            };
+            loaded.lacks_replica = place == KeyPlace::Unreachable;
+            Ok((place, loaded))
         };
         let reads: Vec<_> = keys.into_iter().map(read).collect();
         let mut reads = stream::iter(reads).buffer_unordered(CONCURRENT_LOADS);

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use isochrone_command::internal::UNCHARGED_BYTES;
 use isochrone_command::{KeyVersion, Level, RedisDatabase, Refusal};
 use isochrone_config::{Mode, NamespaceSpec, Retention};
-use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros};
+use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros, lock};
 use isochrone_quorum::Revision;
 use isochrone_redis::{Batch, Command, Effect, Entry, Keyspace, NotLoaded, Reply, ScanPage, Value};
-use isochrone_replica::internal::{after_collected, delete, edit};
+use isochrone_replica::internal::{after_collected, delete, deleted_unread, edit};
 use isochrone_replica::{EditStamp, Record, RedisObject};
 use isochrone_store::internal::{ReplicaStore, ReplicatedCache};
 use isochrone_store::{CachedWrite, Durability, Placed, Write, WriteSet};
@@ -37,6 +37,8 @@ pub(super) struct LoadedKey<'a> {
     pub(super) entry: Option<Entry>,
     /// Whether it was read from this daemon's store, and has other replicas that keep rules C4 and C5.
     is_replicated: bool,
+    /// Whether it was read while no replica was reachable. A delete must keep rule C5 then too.
+    pub(super) lacks_replica: bool,
     pub(super) access: KeyAccess,
 }
 
@@ -56,7 +58,18 @@ impl<'a> LoadedKey<'a> {
     }
 
     pub(super) const fn in_slot(spec: &'a NamespaceSpec, slot: Slot, key: Key) -> Self {
-        Self { spec, slot, key, stored: None, missing_since: None, record: None, entry: None, is_replicated: false, access: KeyAccess::Use }
+        Self {
+            spec,
+            slot,
+            key,
+            stored: None,
+            missing_since: None,
+            record: None,
+            entry: None,
+            is_replicated: false,
+            lacks_replica: false,
+            access: KeyAccess::Use,
+        }
     }
 
     pub(super) fn exists(&self, now_ms: i64) -> bool {
@@ -192,6 +205,16 @@ impl RedisPath {
         loaded.is_replicated = self.local.has_cache_rules() && self.local.view.load().members.len() > 1;
     }
 
+    /// Prepares the delete of a key that cannot be read. It removes the members that this daemon would have if it were a replica (C5).
+    pub(super) fn load_unread(&self, view: &ClusterView, loaded: &mut LoadedKey<'_>) {
+        let mut received = Vec::from_iter(self.state.recent_writes.last(loaded.slot));
+        // No part of a record is later than its version.
+        let now = Hlc::at(self.local.now());
+        let horizon = lock(&self.watermarks.horizon);
+        received.extend(view.write_receivers(&loaded.spec.name, loaded.slot).map(|node| (node, horizon.heard(node).sent_through.min(now))));
+        loaded.record = Some(deleted_unread(horizon.stable_through(), received));
+    }
+
     /// The record as far as a delete needs it.
     pub(super) fn without_value(&self, spec: &NamespaceSpec, record: Record) -> Record {
         records::without_value(self.local.flushes.apply(&spec.name, record))
@@ -271,9 +294,10 @@ impl RedisPath {
     fn record_after(&self, loaded: &mut LoadedKey<'_>, effect: Effect, stamp: &EditStamp) -> Option<Record> {
         let held = loaded.record.take();
         let has_bug = |bug| self.local.options.has_planted_bug(bug);
+        let spares_unseen = loaded.is_replicated || (loaded.lacks_replica && self.local.has_cache_rules());
         match effect {
             Effect::Replace(entry) => Some(Record::live(stamp.version, records::live_of(&entry))),
-            Effect::Delete if loaded.is_replicated && !has_bug(Mutation::DeleteUnseen) => Some(delete(held, stamp)),
+            Effect::Delete if spares_unseen && !has_bug(Mutation::DeleteUnseen) => Some(delete(held, stamp)),
             Effect::Delete => Some(Record::tombstone(stamp.version)),
             effect => match records::edit_of(effect) {
                 Some(change) if loaded.is_replicated && !has_bug(Mutation::ForgetDeadline) => Some(edit(held, change, stamp)),

@@ -44,7 +44,17 @@ impl Deletion {
     }
 }
 
-/// Deletes a key at a replica, in cluster format 4.
+/// What a daemon passes to [`delete`] if it cannot read the key. That removes the members up to `stable`, and those of each node up to its
+/// time in `received`.
+#[must_use]
+pub fn deleted_unread(stable: Hlc, mut received: Vec<(NodeId, Hlc)>) -> Record {
+    received.retain(|(_, at)| *at > stable);
+    let mut object = RedisObject::begun_after(stable);
+    object.apply_deletion(&Deletion { latest: None, received });
+    Record::of_object(object)
+}
+
+/// Deletes a key, in cluster format 4.
 #[must_use]
 pub fn delete(held: Option<Record>, stamp: &EditStamp) -> Record {
     let object = held.as_ref().and_then(RedisObject::of_record);
