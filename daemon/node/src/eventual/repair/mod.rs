@@ -63,6 +63,7 @@ pub(crate) struct RepairState {
     free_at: Mutex<Option<Instant>>,
     divergent: Mutex<BTreeMap<NodeId, BTreeMap<Slot, u64>>>,
     lapsed_since: Mutex<BTreeMap<NodeId, WallMicros>>,
+    log_heads: Mutex<lapse::LogHeads>,
     /// One peer at a time may ask this node to compare.
     reverse_repair_permit: Semaphore,
     /// Only one operator-requested repair runs at a time.
@@ -77,6 +78,7 @@ impl RepairState {
             free_at: Mutex::default(),
             divergent: Mutex::default(),
             lapsed_since: Mutex::default(),
+            log_heads: Mutex::default(),
             reverse_repair_permit: Semaphore::new(1),
             running: Arc::new(Semaphore::new(1)),
         }
