@@ -178,6 +178,9 @@ impl ReplicationReceiver {
         if let ReplicationMessage::Compressed { length, bytes: compressed } = &message {
             message = wire::read(&bytes.with(decompress(compressed, *length, self.local.options.frame_bytes)?))?;
         }
+        if matches!(message, ReplicationMessage::Batch { .. } | ReplicationMessage::Heartbeat { .. }) {
+            self.states.operations.recovery.host.heard_from(peer.node);
+        }
         match message {
             ReplicationMessage::Piece { .. } => Ok(FrameWork::Nothing),
             ReplicationMessage::Compressed { .. } => Err(ExchangeError::Protocol("a batch is compressed twice")),

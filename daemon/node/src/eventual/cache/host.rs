@@ -2,20 +2,33 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::Duration;
 
 use isochrone_ident::{Hlc, Namespace, NodeId, Slot, Version, lock};
 use isochrone_store::internal::{CacheHost, ClusterConditions, EvictionForm, KeyRole, KeyTag, ReplicatedCache};
 use isochrone_store::{Changed, Observer};
+use tokio::time::Instant;
 
 use crate::eventual::announcements::is_announced;
 use crate::eventual::merge::StateExchange;
 use crate::options::Mutation;
 
+/// How long the uses of a member are awaited once all regions are reachable again. It may be down.
+const USES_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+struct Reachability {
+    unreachable: BTreeSet<NodeId>,
+    /// The members behind a partition. They return one by one, and each counts until its uses have arrived (C9).
+    partitioned: BTreeSet<NodeId>,
+    /// When a whole region was last unreachable.
+    partitioned_at: Option<Instant>,
+}
+
 #[derive(Default)]
 struct HostState {
     node: OnceLock<(Weak<StateExchange>, Observer)>,
-    /// The members that cannot be reached, and whether those are a whole region.
-    unreachable: Mutex<(Vec<NodeId>, bool)>,
+    reachability: Mutex<Reachability>,
 }
 
 /// The store has it from before the node is assembled. Clones share it.
@@ -39,7 +52,19 @@ impl NodeCacheHost {
         let (reachable, unreachable): (Vec<_>, Vec<_>) = view.members.values().partition(|member| node.local.is_reachable(member.node));
         let regions = BTreeSet::from_iter(reachable.iter().map(|member| &member.region));
         let is_partitioned = unreachable.iter().any(|member| !regions.contains(&member.region));
-        *lock(&self.0.unreachable) = (unreachable.iter().map(|member| member.node).collect(), is_partitioned);
+        let state = &mut *lock(&self.0.reachability);
+        state.unreachable = unreachable.iter().map(|member| member.node).collect();
+        if is_partitioned {
+            state.partitioned.extend(&state.unreachable);
+            state.partitioned_at = Some(Instant::now());
+        } else if state.partitioned_at.is_some_and(|at| at.elapsed() >= USES_TIMEOUT) {
+            state.partitioned.clear();
+        }
+    }
+
+    /// Call this for a peer's batches and heartbeats, which follow its uses.
+    pub(crate) fn heard_from(&self, peer: NodeId) {
+        lock(&self.0.reachability).partitioned.remove(&peer);
     }
 }
 
@@ -55,7 +80,10 @@ impl CacheHost for NodeCacheHost {
             } else {
                 EvictionForm::Delete
             };
-        let (unreachable, is_partitioned) = lock(&self.0.unreachable).clone();
+        let state = lock(&self.0.reachability);
+        let unreachable = state.unreachable.union(&state.partitioned).copied().collect();
+        let is_partitioned = !state.partitioned.is_empty();
+        drop(state);
         let spares_keys =
             is_partitioned && node.store.forgotten_through().is_none() && !local.options.has_planted_bug(Mutation::SpareNothing);
         Some(ClusterConditions {
