@@ -130,16 +130,22 @@ impl CacheKeeper {
         }
         if credits.local() > 0 || (may_drop_bytes && self.drop_bytes(ticket.slot, entries, position).is_some()) || credits.shared() > 0 {
             self.queues.push_main(ticket, entries.states()[position].flags);
-        } else if candidate != Candidate::Overdue && self.may_be_used_elsewhere(entries, position) {
-            self.queues.spare(ticket, credits.was_used());
-        } else if pressure == Pressure::Early && !decides {
+            return false;
+        }
+        if candidate != Candidate::Overdue {
+            if self.may_be_used_elsewhere(entries, position) {
+                self.queues.spare(ticket, credits.was_used());
+                return false;
+            }
+            self.queues.record_victim();
+        }
+        if pressure == Pressure::Early && !decides {
             entries.set_condemned(position, true);
             self.queues.condemn(ticket);
-        } else {
-            entries.state_mut(position).flags.set(EntryFlags::TRACKED, false);
-            return true;
+            return false;
         }
-        false
+        entries.state_mut(position).flags.set(EntryFlags::TRACKED, false);
+        true
     }
 
     /// Whether the other side of a partition has written the entry, or may have used it before.

@@ -96,6 +96,8 @@ pub(super) struct EvictionQueues {
     condemned: VecDeque<Ticket>,
     /// The entries that the other side of a partition may be using: those that were never used, and the others.
     spared: [VecDeque<Ticket>; 2],
+    /// The entries that got another pass since one was last found without credits.
+    survivors: usize,
     ghosts: GhostNames,
     expiry: ExpiryBuckets,
 }
@@ -108,6 +110,7 @@ impl EvictionQueues {
             remote: FifoQueues::default(),
             condemned: VecDeque::new(),
             spared: Default::default(),
+            survivors: 0,
             ghosts: GhostNames::default(),
             expiry: ExpiryBuckets { earliest: vec![NEVER; SLOTS.into()].into(), by_second: BTreeSet::new(), expired: Vec::new() },
         }
@@ -161,7 +164,13 @@ impl EvictionQueues {
 
     /// Gives an entry another pass.
     pub(super) fn push_main(&mut self, ticket: Ticket, flags: EntryFlags) {
+        self.survivors += 1;
         push(&mut self.queues_for(flags).main, ticket);
+    }
+
+    /// Call this when a queued entry is evicted or condemned.
+    pub(super) const fn record_victim(&mut self) {
+        self.survivors = 0;
     }
 
     pub(super) fn condemn(&mut self, ticket: Ticket) {
@@ -195,6 +204,12 @@ impl EvictionQueues {
         let [unused, used] = &mut self.spared;
         if unused.len() + used.len() > with_bytes + self.remote.len() {
             return Some((unused.pop_front().or_else(|| used.pop_front())?, Candidate::Overdue));
+        }
+        // Every queued entry is in use. Further passes would evict one of them for an entry that only may be.
+        if self.survivors > with_bytes + self.remote.len()
+            && let Some(ticket) = unused.pop_front()
+        {
+            return Some((ticket, Candidate::Overdue));
         }
         let usage = cache.usage();
         let lacks_memory =
