@@ -194,3 +194,35 @@ fn c6_the_daemons_of_a_region_without_a_replica_use_the_same_home() {
     assert_eq!(duplicates(None), 0);
     assert!(duplicates(Some(Mutation::NearestStandIn)) > 0);
 }
+
+/// Daemons 2 and 5 share a region without a replica of some keys. The other two regions are far from each other.
+#[test]
+fn r3_a_region_without_a_replica_reads_its_writes_at_either_daemon_and_counts_on_after_its_home_returns() {
+    let errors = |mutation| {
+        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
+            s.settle_with_slots().await;
+            for between in [[0, 1], [0, 4], [3, 1], [3, 4]] {
+                s.set_delay(between, Duration::from_millis(400));
+            }
+            pause(3_000).await;
+            let for_all_keys = async |daemon, command: &str| {
+                let replies = join_all((0..30).map(async |key| send(&s, daemon, PAIR, &format!("{command} count{key}")).await)).await;
+                Vec::from_iter(replies.iter().map(|reply| reply.parse().unwrap_or(0)))
+            };
+            for_all_keys(2, "INCR").await;
+            let old_reads = for_all_keys(5, "GET").await.iter().filter(|count| **count != 1).count();
+            pause(2_000).await;
+            s.cut(0, true);
+            pause(3_000).await;
+            let mut wrong_counts = 0;
+            for round in 2..20 {
+                s.cut(0, round < 6);
+                wrong_counts += for_all_keys([2, 5][round % 2], "INCR").await.iter().filter(|count| **count != round).count();
+            }
+            [old_reads, wrong_counts]
+        })
+    };
+    assert_eq!(errors(None), [0, 0]);
+    let with_bug = errors(Some(Mutation::HideForwardedWrites));
+    assert!(!with_bug.contains(&0), "{with_bug:?}");
+}

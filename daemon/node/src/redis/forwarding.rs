@@ -15,7 +15,6 @@ use super::execution::{Executed, Role, partly_applied};
 use super::home_locks::HomeLocks;
 use super::messages::{ForwardedBatch, ForwardedOutcome, RedisRequest};
 use super::shape::BatchShape;
-use crate::cluster::view::ClusterView;
 use crate::eventual::announcements::is_announced;
 use crate::options::Mutation;
 
@@ -107,9 +106,8 @@ impl RedisPath {
                 }
                 // A flush or a plain write that follows must get a later version.
                 if shape.may_write && self.local.stamps.observe(clock, self.local.now()).is_ok() {
-                    let slots = shape.keys.iter().map(|key| ClusterView::slot(namespace, key.as_bytes()));
-                    slots.for_each(|slot| self.state.recent_writes.record(slot, home, clock));
                     lock(&self.state.forwarded).note(home, clock);
+                    self.record_forwarded(&batch.database, &shape.keys, (home, clock), deadline).await;
                 }
                 Forwarded::Done(Executed::Ran(replies.into_iter().map(Reply::Encoded).collect()))
             }

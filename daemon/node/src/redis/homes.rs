@@ -1,20 +1,26 @@
 //! Which daemon runs the commands on an eventual key (R3).
 
+use std::collections::BTreeSet;
 use std::sync::Mutex;
 
+use futures_util::future::join_all;
+use isochrone_command::RedisDatabase;
 use isochrone_config::NamespaceSpec;
 use isochrone_gossip::{Liveness, Peer};
-use isochrone_ident::{Hlc, NodeId, SLOTS, Slot, lock};
+use isochrone_ident::{Hlc, Key, NodeId, SLOTS, Slot, lock};
 use isochrone_replica::Session;
+use tokio::time::Instant;
 
 use super::RedisPath;
+use super::messages::RedisRequest;
+use crate::cluster::format::EVICTIONS;
 use crate::cluster::view::ClusterView;
 use crate::options::Mutation;
 
 /// The daemon to which a write was forwarded, and its clock afterwards.
 type ForwardedWrite = (NodeId, Hlc);
 
-/// The last forwarded write of each slot.
+/// The last write of each slot that this daemon has forwarded, or a neighbour has forwarded to another region.
 pub(super) struct RecentWrites(Box<[Mutex<Option<ForwardedWrite>>]>);
 
 impl Default for RecentWrites {
@@ -24,10 +30,12 @@ impl Default for RecentWrites {
 }
 
 impl RecentWrites {
-    pub(super) fn record(&self, slot: Slot, home: NodeId, clock: Hlc) {
-        let mut last = lock(&self.0[slot.index()]);
-        if last.is_none_or(|(_, at)| at < clock) {
-            *last = Some((home, clock));
+    pub(super) fn record(&self, slots: &[Slot], home: NodeId, clock: Hlc) {
+        for slot in slots {
+            let mut last = lock(&self.0[slot.index()]);
+            if last.is_none_or(|(_, at)| at < clock) {
+                *last = Some((home, clock));
+            }
         }
     }
 
@@ -72,17 +80,41 @@ impl RedisPath {
 
     /// Chooses among the available replicas of other regions, which are in the order of the placement.
     ///
-    /// All daemons of a region must choose the same one (C6). So only one without neighbours may go by its own round trips, and only one
-    /// whose neighbours are down may stay with the replica that got its last write.
+    /// All daemons of a region must choose the same one (C6). So only one without neighbours may go by its own round trips. They stay
+    /// with the replica that got the region's last write until all have it, because one that returns may be behind (C3).
     fn stand_in(&self, view: &ClusterView, slot: Slot, available: &[NodeId]) -> Option<NodeId> {
         let neighbours = if self.local.options.has_planted_bug(Mutation::NearestStandIn) { &[][..] } else { &view.neighbours };
-        if let Some((home, _)) = self.state.recent_writes.last(slot)
+        let is_alone = || !neighbours.iter().any(|node| self.local.is_reachable(*node));
+        if let Some((home, clock)) = self.state.recent_writes.last(slot)
             && available.contains(&home)
-            && !neighbours.iter().any(|node| self.local.is_reachable(*node))
+            && ((self.shares_forwarded_writes() && clock > self.watermarks.stable()) || is_alone())
         {
             return Some(home);
         }
         if neighbours.is_empty() { self.local.mesh.rank(available).first().copied() } else { available.first().copied() }
+    }
+
+    fn shares_forwarded_writes(&self) -> bool {
+        self.local.has_format(EVICTIONS) && !self.local.options.has_planted_bug(Mutation::HideForwardedWrites)
+    }
+
+    /// Call this before a forwarded write is acknowledged. If it has left the region, the neighbours learn of it too, so that their clients
+    /// read it and use the same home.
+    pub(super) async fn record_forwarded(&self, database: &RedisDatabase, keys: &BTreeSet<Key>, write: ForwardedWrite, deadline: Instant) {
+        let (home, clock) = write;
+        let view = self.local.view.load_full();
+        let eventual = keys.iter().filter(|key| !view.is_strong(database.namespace_of(key.as_bytes())));
+        let mut slots = Vec::from_iter(eventual.map(|key| ClusterView::slot(&database.namespace, key.as_bytes())));
+        self.state.recent_writes.record(&slots, home, clock);
+        if slots.is_empty() || self.is_in_region(&view, home) || !self.shares_forwarded_writes() {
+            return;
+        }
+        slots.sort_unstable();
+        slots.dedup();
+        let request = RedisRequest::Written { slots, home, clock };
+        let reachable = view.neighbours.iter().filter(|node| self.local.is_reachable(**node));
+        let calls = Vec::from_iter(reachable.map(|node| self.call_while_reachable::<()>(*node, &request, deadline)));
+        join_all(calls).await;
     }
 
     /// Whether reads go to the home. In a region without a replica of its own, a read copy saves the round trip.
@@ -96,7 +128,7 @@ impl RedisPath {
         !self.local.options.has_planted_bug(Mutation::ReadPastSilentHome) && self.local.mesh.peers().get(node).is_some_and(is_up)
     }
 
-    /// The session with which a read copy or another replica shows what this daemon has written to the slot. Reads stop waiting for those
+    /// The session with which a read copy or another replica shows what this region has written to the slot. Reads stop waiting for those
     /// writes once their home is declared dead.
     pub(super) fn session_for(&self, slot: Slot) -> Session {
         let mut session = Session::default();

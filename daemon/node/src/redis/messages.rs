@@ -1,7 +1,7 @@
 //! The messages of [`crate::wire::REDIS`].
 
 use bytes::Bytes;
-use isochrone_ident::{Hlc, Key, Namespace, Version};
+use isochrone_ident::{Hlc, Key, Namespace, NodeId, Slot, Version};
 use isochrone_replica::Record;
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +32,8 @@ pub(super) enum RedisRequest {
     LockToDelete(LockRequest),
     /// Like `Run`, in a database that publishes on the channels of this other namespace. Only 0.6.0 and later have such databases.
     RunWithChannels(ForwardedBatch, Namespace),
+    /// A neighbour has written to these slots at a home in another region, whose clock this was afterwards (R3). Since cluster format 8.
+    Written { slots: Vec<Slot>, home: NodeId, clock: Hlc },
 }
 
 #[derive(Debug, Serialize, Deserialize)]

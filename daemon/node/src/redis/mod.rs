@@ -251,6 +251,12 @@ impl RedisPath {
                 self.state.granted.take(from, locks);
                 Bytes::new()
             }
+            RedisRequest::Written { slots, home, clock } => {
+                if self.local.stamps.observe(clock, self.local.now()).is_ok() {
+                    self.state.recent_writes.record(&slots, home, clock);
+                }
+                Bytes::new()
+            }
             RedisRequest::HandOver(step) => self.serve_hand_over(from, step, deadline).await,
             RedisRequest::Flushes(flushes) => wire::encode(&self.record_flushes(&flushes).await?),
             RedisRequest::Cursor(cursor) => wire::encode(&isochrone_ident::lock(&self.state.cursors).position(cursor)),

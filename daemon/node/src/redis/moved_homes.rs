@@ -28,12 +28,19 @@ impl RedisPath {
         !Arc::ptr_eq(&earlier, &view.placement) && !self.new_homes(view, &earlier, spec.replicas.into(), slot).is_empty()
     }
 
-    /// The replicas whose catching up this daemon must wait for. Empty unless it is the slot's new home, or its region has lost the slot.
+    /// The replicas whose catching up this daemon must wait for. Empty unless it is the slot's new home, its region has lost the slot, or
+    /// the replica that got the region's last write has.
     fn new_homes(&self, view: &ClusterView, earlier: &Placement, replicas: usize, slot: Slot) -> Vec<NodeId> {
         let home_in = |placement: &Placement| placement.eventual.read_set(slot).take(replicas).find(|node| self.is_in_region(view, *node));
+        let current = || view.placement.eventual.read_set(slot).take(replicas);
+        let has_lost_stand_in = || {
+            let Some((home, clock)) = self.state.recent_writes.last(slot) else { return false };
+            let was_replica = earlier.eventual.read_set(slot).take(replicas).any(|node| node == home);
+            clock > self.watermarks.stable() && was_replica && !current().any(|node| node == home)
+        };
         match (home_in(earlier), home_in(&view.placement)) {
             (old, Some(new)) if old != Some(new) && new == self.local.id() => vec![new],
-            (Some(_), None) => view.placement.eventual.read_set(slot).take(replicas).collect(),
+            (old, None) if old.is_some() || has_lost_stand_in() => current().collect(),
             _ => Vec::new(),
         }
     }
