@@ -54,7 +54,12 @@ impl ObjectChanges {
         if object.element_count() > 0 && !object.is_small() {
             return None;
         }
-        let object = object.without_bytes();
+        let mut object = object.without_bytes();
+        if object.element_count() == 0 && object.bytes() > LOGGED_BYTES_MAX {
+            // A counter grows with its writers, and each of them logs its own increments.
+            object.counter = object.counter.filtered(|dot, _| dot.node == node);
+            object.writers.retain(|(writer, _)| *writer == node);
+        }
         let anchor = Anchor { at: object.base.hlc, node: object.base.node, element: None };
         let delta = Self::since(&object, node, since)
             .unwrap_or_else(|| Delta::of_changes(Self { part: Arc::new(Typed::of_object(object)), anchor }));
@@ -94,5 +99,31 @@ impl ObjectChanges {
         let element = object.elements.get(kind, name);
         let has_part = element.is_some_and(|element| element.dots().any(|dot| dot.node == anchor.node && dot >= anchor));
         anchor < base || object.deletion.removes(Some(kind), anchor) || (has_part && object.exists())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use isochrone_ident::{Version, WallMicros};
+
+    use super::*;
+    use crate::internal::{edit, includes_write};
+    use crate::{Addend, Edit, EditStamp};
+
+    #[test]
+    fn c10_the_logged_increment_of_a_counter_restores_it_however_many_writers_it_has() {
+        let mut held: Option<Record> = None;
+        for count in 1..100 {
+            let node = NodeId(u128::from(count % 40) + 1);
+            let version = Version { hlc: Hlc(count << 20), node, ..Version::default() };
+            let stamp = EditStamp { version, now: WallMicros(0), stable: Hlc::ZERO, settled: Hlc::ZERO };
+            let edited = edit(held.clone(), Edit::Increment(Addend::Integer(1), count.to_string().into()), &stamp);
+            let delta = ObjectChanges::for_log(edited.as_object().expect("a counter"), node, Hlc::ZERO).expect("it is logged");
+            let changes = ObjectChanges::of(&delta).expect("changes");
+            assert!(changes.completes(held.as_ref()) && includes_write(&changes.to_record(), edited.version));
+            if let Some(earlier) = held.replace(edited.clone()) {
+                assert_eq!(earlier.merge(changes.to_record()).expect("no conflict"), edited);
+            }
+        }
     }
 }

@@ -38,14 +38,14 @@ impl<D: Deployment> Applications<'_, D> {
         let mut regions = self.regions.borrow_mut();
         let earlier = std::mem::replace(&mut regions[region].hot_counts, counts.clone());
         // A stand-in may lack the last increment of a daemon that has crashed.
-        regions[region].counter_resets += earlier.iter().zip(counts).filter(|(earlier, count)| count + 1 < **earlier).count();
+        regions[region].counter_resets.extend(earlier.into_iter().zip(counts).filter(|(earlier, count)| count + 1 < *earlier));
         Some([0, HOT_KEYS].map(|first| replies[first..][..HOT_KEYS].iter().filter(|reply| **reply == Reply::Nil).count()))
     }
 
     /// Requires 95 % of a region's hot keys, apart from those of which the fault has destroyed the only copy.
     pub(super) async fn verify_hot_keys(&self, region: usize, fault: RoundFault, daemon: usize) -> Option<()> {
         let [mut pages, mut sessions] = self.use_hot_keys(region).await?;
-        let mut resets = self.regions.borrow()[region].counter_resets;
+        let mut resets = self.regions.borrow()[region].counter_resets.clone();
         let has_replicas = self.scale.regions <= super::REPLICAS;
         let has_lost_home = fault.is_crash() && (daemon % self.scale.regions == region || !has_replicas);
         if has_lost_home && !self.scale.replicates_values {
@@ -55,12 +55,12 @@ impl<D: Deployment> Applications<'_, D> {
         // The crashed daemon's writes may have reached no other replica.
         if has_lost_home && fault == RoundFault::CrashInPartition {
             sessions = 0;
-            resets = 0;
+            resets.clear();
         }
-        if self.scale.is_within_bounds && (pages + sessions > 2 * HOT_KEYS / 20 || resets > 0) {
+        if self.scale.is_within_bounds && (pages + sessions > 2 * HOT_KEYS / 20 || !resets.is_empty()) {
             self.wrong(
                 Wrong::LostHotKey,
-                format_args!("region {region} has lost {pages} pages, {sessions} sessions and {resets} counters"),
+                format_args!("region {region} has lost {pages} pages and {sessions} sessions, and these counts went back: {resets:?}"),
             );
         }
         Some(())

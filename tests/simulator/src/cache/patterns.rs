@@ -41,7 +41,8 @@ pub(super) struct RegionState {
     /// The semaphore's keys that have a holder.
     permits: BTreeSet<String>,
     pub(super) hot_counts: Vec<u64>,
-    pub(super) counter_resets: usize,
+    /// A hot counter's values before and after it went back.
+    pub(super) counter_resets: Vec<(u64, u64)>,
 }
 
 /// The state of all clients.
