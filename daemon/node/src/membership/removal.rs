@@ -75,15 +75,19 @@ impl ClusterMembership {
                 return Ok(false);
             }
             let progress = match move_out(&self.local.council, &self.local.mesh, node, self.local.options.propose_deadline).await? {
-                Some(progress) => progress,
-                None => {
-                    self.drain_writes(node).await?;
-                    // If another member has joined meanwhile, the new placement assigns slots to this one again.
-                    if self.local.council.state().moved_away().contains(&node) {
-                        return Ok(true);
+                Some(progress) => progress.to_string(),
+                None => match self.drain_writes(node).await {
+                    Ok(0) if self.local.council.state().moved_away().contains(&node) => return Ok(true),
+                    // Another member has joined meanwhile, and the new placement assigns slots to this one again.
+                    Ok(0) => DepartureProgress::Moving { slots: 0 }.to_string(),
+                    Ok(left) => {
+                        return Err(OperatorRefusal::StillMoving(format!(
+                            "{left} of the last writes that node {node} accepted have not reached every other member; try again"
+                        )));
                     }
-                    DepartureProgress::Moving { slots: 0 }
-                }
+                    // It may have died just now. It then counts as reachable until its connection times out.
+                    Err(reason) => format!("has not confirmed the delivery of its last writes ({reason})"),
+                },
             };
             if Instant::now() >= until {
                 return Err(OperatorRefusal::StillMoving(format!("node {node} {progress}; try again")));
@@ -93,31 +97,19 @@ impl ClusterMembership {
         self.check_is_not_sole_replica(node).map(|()| false)
     }
 
-    /// Makes a member stop accepting writes, and waits until its last writes are delivered.
-    async fn drain_writes(self: &Arc<Self>, node: NodeId) -> Result<(), OperatorRefusal> {
+    /// Makes a member stop accepting writes, and waits for the delivery of its last ones. Returns how many are still undelivered.
+    async fn drain_writes(self: &Arc<Self>, node: NodeId) -> Result<u64, ExchangeError> {
         let request = DrainRequest { within_ms: u64::try_from(self.local.options.propose_deadline.as_millis()).unwrap_or(u64::MAX) };
-        let left = if node == self.local.id() {
-            self.part(&request).await.left
-        } else {
-            let (body, deadline) = (wire::encode(&request), self.local.options.propose_deadline * 2);
-            let call = Call { service: wire::DRAIN, class: Traffic::Foreground, deadline, body, retries: false };
-            match self.local.mesh.ask(node, call).await.map_err(ExchangeError::from).and_then(|bytes| wire::read::<DrainResponse>(&bytes)) {
-                Ok(response) => response.left,
-                // The first release does not have this service, and accepts writes until it is removed.
-                Err(ExchangeError::Call(isochrone_gossip::CallError::Refused(reason))) if reason.contains(wire::NO_SERVICE) => 0,
-                Err(reason) => {
-                    return Err(OperatorRefusal::StillMoving(format!(
-                        "could not request the delivery of the last writes from node {node} ({reason}); try again"
-                    )));
-                }
-            }
-        };
-        if left == 0 {
-            return Ok(());
+        if node == self.local.id() {
+            return Ok(self.part(&request).await.left);
         }
-        Err(OperatorRefusal::StillMoving(format!(
-            "{left} of the last writes that node {node} accepted have not reached every other member; try again"
-        )))
+        let deadline = self.local.options.propose_deadline * 2;
+        let call = Call { service: wire::DRAIN, class: Traffic::Foreground, deadline, body: wire::encode(&request), retries: false };
+        match self.local.mesh.ask(node, call).await {
+            // The first release does not have this service, and accepts writes until it is removed.
+            Err(isochrone_gossip::CallError::Refused(reason)) if reason.contains(wire::NO_SERVICE) => Ok(0),
+            response => Ok(wire::read::<DrainResponse>(&response?)?.left),
+        }
     }
 
     /// Serves [`wire::DRAIN`] for the daemon that is about to remove this one.

@@ -4,8 +4,10 @@ mod commands;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
+use std::time::Duration;
 
-use tests::process::{Daemon, regions, until};
+use tests::clients::request_queue::Attempt;
+use tests::process::{Daemon, ask, regions, until};
 
 const REGIONS: [&str; 4] = ["us-east", "eu-west", "ap-northeast", "sa-east"];
 /// The number of keys written to a namespace with one replica.
@@ -72,4 +74,13 @@ fn a_member_hands_over_its_data_before_removal_and_an_unreachable_sole_replica_i
     assert!(refused.1.contains("has the only replica of namespace `near`"), "{refused:?}");
     assert!(matches!(remove(&daemons[0], 3, "?lost=true").0, 204 | 404));
     until("the others go on without it", || daemons[..2].iter().all(|daemon| daemon.holders() == 2));
+}
+
+#[test]
+fn a_member_that_has_just_died_is_removed_at_the_first_attempt() {
+    let mut daemons = regions(&REGIONS, |_, _| 2);
+    daemons[3].kill();
+    let attempt = ask(daemons[0].admin, "DELETE", &format!("/v1/admin/members/{:032x}", 4), &[], b"", Duration::from_secs(90));
+    let Attempt::Answered(response) = attempt else { panic!("no response") };
+    assert_eq!(response.status, 204, "{:?}", response.body);
 }
