@@ -9,8 +9,9 @@ use isochrone_node::Mutation;
 use isochrone_simulator::shape::Shape;
 use tests::redis::{CACHE, CLUSTER_FILE, Connection, DATA, PAIR, Reply};
 use tests::run::Plan;
-use tests::scenario::{pause, play};
+use tests::scenario::{Scenario, pause, play};
 use tests::shared::lock;
+use tokio::time::Instant;
 
 use crate::full_caches::send;
 use crate::scripted;
@@ -225,4 +226,62 @@ fn r3_a_region_without_a_replica_reads_its_writes_at_either_daemon_and_counts_on
     assert_eq!(errors(None), [0, 0]);
     let with_bug = errors(Some(Mutation::HideForwardedWrites));
     assert!(!with_bug.contains(&0), "{with_bug:?}");
+}
+
+/// Increments 30 counters at once, and returns how many did not reach the expected count.
+async fn miscounts(s: &Scenario, daemon: usize, expected: usize) -> usize {
+    let replies = join_all((0..30).map(async |key| send(s, daemon, PAIR, &format!("INCR count{key}")).await)).await;
+    replies.iter().filter(|reply| reply.parse() != Ok(expected)).count()
+}
+
+/// The region of daemons 2 and 5 has no replica of some keys, and uses daemon 3 for them. That one leaves, and its writes travel slowly.
+#[test]
+fn c3_a_region_without_a_replica_counts_on_when_its_stand_in_leaves() {
+    let errors = |mutation| {
+        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
+            s.settle_with_slots().await;
+            for replica in [0, 1, 4] {
+                s.set_delay([3, replica], Duration::from_millis(400));
+            }
+            pause(5_000).await;
+            let epoch = async || s.at(2, async |node, _| node.status().placement.epoch_eventual).await;
+            let first_epoch = epoch().await;
+            let leaving = s.world.shape.nodes[3].node;
+            s.at(3, async move |node, _| node.departure(leaving, DepartureOrder::Begin).await).await.expect("it begins");
+            let mut errors = 0;
+            let mut round = 0;
+            let mut rounds_after_move = 0;
+            while rounds_after_move < 20 {
+                round += 1;
+                errors += miscounts(&s, [2, 5][round % 2], round).await;
+                rounds_after_move += u32::from(epoch().await > first_epoch);
+            }
+            errors
+        })
+    };
+    assert_eq!(errors(None), 0);
+    assert!(errors(Some(Mutation::MoveWithoutHandOver)) > 0);
+}
+
+/// Daemon 2 reports the writes that leave its region to its neighbour 5, which has just gone silent.
+#[test]
+fn r3_a_silent_neighbour_does_not_fail_the_writes_that_leave_the_region() {
+    play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(None) }, async |s| {
+        s.settle_with_slots().await;
+        let mut remote = Vec::new();
+        for command in (0..30).map(|key| format!("INCR count{key}")) {
+            let began = Instant::now();
+            send(&s, 2, PAIR, &command).await;
+            if began.elapsed() > Duration::from_millis(100) {
+                remote.push(command);
+            }
+        }
+        assert!(!remote.is_empty());
+        s.cut(5, true);
+        for (count, limit_ms) in [("2", 2_000), ("3", 400)] {
+            let began = Instant::now();
+            assert_eq!(join_all(remote.iter().map(|command| send(&s, 2, PAIR, command))).await, vec![count; remote.len()]);
+            assert!(began.elapsed() < Duration::from_millis(limit_ms), "{:?}", began.elapsed());
+        }
+    });
 }
