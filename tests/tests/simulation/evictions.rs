@@ -330,6 +330,30 @@ fn c2_an_eviction_takes_the_edits_of_a_partitioned_region_and_leaves_its_plain_w
     assert_eq!(kept(Some(Mutation::EvictByDelete)), [["1"; 3], ["nil"; 3]]);
 }
 
+#[test]
+fn c2_a_write_that_survives_an_eviction_is_listed_as_before_in_every_region() {
+    with_small_daemon(None, async |s| {
+        s.put(1, "cache/page", "old").await;
+        pause(1_000).await;
+        s.cut(2, true);
+        s.put(2, "cache/page", "new").await;
+        let listed = async |daemon, level: &str| {
+            let page = http(s, daemon, &format!("/v1/kv/cache?prefix=page&consistency={level}"), "").await;
+            page.lines().find(|line| line.contains("etag")).map(str::to_owned)
+        };
+        let before = listed(2, "local").await;
+        assert!(before.is_some());
+        turn_over(s).await;
+        assert_eq!(listed(0, "local").await, None);
+        s.cut(2, false);
+        pause(8_000).await;
+        for daemon in 0..3 {
+            assert_eq!(listed(daemon, "local").await, before);
+            assert_eq!(listed(daemon, "quorum").await, before);
+        }
+    });
+}
+
 /// Daemon 0 turns its cache over every two seconds, while daemon 2 reads the key `hot`.
 async fn write_beside_reads(s: &Scenario, keys: std::ops::Range<usize>) {
     for key in keys {
@@ -402,8 +426,8 @@ fn c10_a_write_that_a_crash_loses_before_it_is_sent_evicts_the_older_value() {
 
 #[test]
 fn c10_sessions_and_counters_survive_a_crash_that_comes_before_their_edits_are_sent() {
-    let served = |mutation| {
-        with_small_daemon(mutation, async |s| {
+    let served = |mutation, is_disk_full: bool| {
+        with_small_daemon(mutation, async move |s| {
             for command in ["SET session user EX 8", "INCR count", "HSET cart a 1 b 1", "SET page old"] {
                 send(s, 0, CACHE, command).await;
             }
@@ -414,6 +438,10 @@ fn c10_sessions_and_counters_survive_a_crash_that_comes_before_their_edits_are_s
             }
             pause(200).await;
             s.power_off(0).await;
+            if is_disk_full {
+                let disk = &lock(&s.world.disks)[0].store;
+                disk.set_capacity(Some(disk.used_bytes()));
+            }
             send(s, 1, CACHE, "INCR count").await;
             s.cut(0, false);
             s.restart(0, true).await;
@@ -425,8 +453,10 @@ fn c10_sessions_and_counters_survive_a_crash_that_comes_before_their_edits_are_s
             replies
         })
     };
-    assert_eq!(served(None), ["user", "3", "3", "1", "0"].map(|reply| [reply; 3]));
-    assert_eq!(served(Some(Mutation::IgnoreLoggedEdits)), ["nil", "nil", "0", "0", "0"].map(|reply| [reply; 3]));
+    for is_disk_full in [false, true] {
+        assert_eq!(served(None, is_disk_full), ["user", "3", "3", "1", "0"].map(|reply| [reply; 3]));
+    }
+    assert_eq!(served(Some(Mutation::IgnoreLoggedEdits), false), ["nil", "nil", "0", "0", "0"].map(|reply| [reply; 3]));
 }
 
 #[test]

@@ -9,8 +9,8 @@ use isochrone_command::{Level, ListCommand, ListPage, Listed, Receipt, Refusal};
 use isochrone_config::NamespaceSpec;
 use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Key, Kind, Namespace, NodeId, Slot, WallMicros};
-use isochrone_replica::Session;
-use isochrone_replica::internal::served_version;
+use isochrone_replica::internal::{lacks_bytes, served_version};
+use isochrone_replica::{Record, Session};
 use isochrone_store::internal::{PAGE_KEY_BYTES_MAX, ReplicaStore};
 use tokio::time::{Instant, timeout_at};
 
@@ -244,7 +244,8 @@ impl ReadPath {
         let Some(record) = record.map(|record| self.local.flushes.apply(ns, record)) else { return Ok(item) };
         // Sessions must cover the eviction of a key that is left out.
         let version = if record.expires_at() == Some(WallMicros(0)) { record.version } else { served_version(&record) };
-        Ok(isochrone_store::Listed { version, expires_at: record.expires_at(), ..item })
+        let bytes = written_bytes(&record).unwrap_or(item.bytes);
+        Ok(isochrone_store::Listed { version, bytes, expires_at: record.expires_at(), ..item })
     }
 
     /// The `ETag` of a typed key. `None` for a plain value.
@@ -256,4 +257,15 @@ impl ReadPath {
         let record = self.store.get(slot, &request.ns, request.kind, key.as_bytes())?;
         Ok(self.visible_datum(record.as_ref()).as_ref().map(etag_of))
     }
+}
+
+/// The size of a value that was written whole, however it is stored (C2), or zero for a remote string (C8). `None` for other states, which
+/// are listed with their stored size.
+pub(super) fn written_bytes(record: &Record) -> Option<u64> {
+    if lacks_bytes(record) {
+        return Some(0);
+    } else if record.as_object().is_some() && isochrone_replica::is_object_version(served_version(record)) {
+        return None;
+    }
+    Some(record.clone().into_visible(WallMicros(0), 0)?.value.len() as u64)
 }

@@ -9,11 +9,11 @@ use futures_util::stream::FuturesUnordered;
 use isochrone_command::{Level, ListPage, Listed, Refusal};
 use isochrone_ident::{Key, Kind, Namespace, NodeId, SLOTS, Slot};
 use isochrone_replica::internal::served_version;
-use isochrone_replica::{Record, Session, State};
+use isochrone_replica::{Record, Session};
 use tokio::time::Instant;
 
 use super::find::KeyLookup;
-use super::list::ListingPage;
+use super::list::{ListingPage, written_bytes};
 use crate::cluster::view::ClusterView;
 use crate::eventual::read::ReadPath;
 use crate::wire::{ListRequest, ListResponse, ListedState};
@@ -138,13 +138,12 @@ impl ReadPath {
         if !record.is_visible(self.local.now(), self.local.options.clock.ahead_ms_max) {
             return None;
         }
-        let bytes = match &record.state {
-            State::Live(live) => live.value.len(),
-            State::Tombstone => return None,
-            State::Typed(typed) => postcard::experimental::serialized_size(typed.as_ref()).unwrap_or(0),
+        let bytes = match written_bytes(record) {
+            Some(bytes) => bytes,
+            None => postcard::experimental::serialized_size(record.as_typed()?).unwrap_or(0) as u64,
         };
         let etag = if kind == Kind::Value { None } else { self.visible_datum(Some(record)).as_ref().map(super::typed::etag_of) };
-        Some(Listed { key: key.clone(), version: served_version(record), etag, bytes: bytes as u64, expires_at: record.expires_at() })
+        Some(Listed { key: key.clone(), version: served_version(record), etag, bytes, expires_at: record.expires_at() })
     }
 
     /// Whether a listed key is visible: neither deleted nor expired.
