@@ -315,6 +315,8 @@ pub enum Mutation {
     SkipLostWrites,
     /// C10: a lost edit is not redone from the log.
     IgnoreLoggedEdits,
+    /// C10: after a crash, the other members do not compare their caches.
+    RecoverAlone,
     /// R3: a daemon does not report to its neighbours the writes that it forwards to another region.
     HideForwardedWrites,
     /// C10: a daemon uses a key that it may have lost without fetching it.

@@ -3,6 +3,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::join_all;
+use http::Method;
 use isochrone_command::RedisBackend;
 use isochrone_command::internal::KeyListener;
 use isochrone_edge::{DepartureOrder, LifecycleOperator, Operator};
@@ -422,6 +424,38 @@ fn c10_a_write_that_a_crash_loses_before_it_is_sent_evicts_the_older_value() {
         })
     };
     assert_eq!([None, Some(Mutation::SkipLostWrites)].map(served), [["nil"; 3], ["old"; 3]]);
+}
+
+/// The last writes of daemon 0 reach only its neighbour 3, which is the replica of half of the keys. Its log loses them.
+#[test]
+fn c10_a_write_that_a_crash_leaves_at_one_replica_reaches_the_others_without_anti_entropy() {
+    let differences = |mutation| {
+        let tune: fn(&mut NodeOptions) = |options| options.repair.interval = (Duration::from_secs(600), Duration::from_secs(601));
+        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), tune: Some(tune), ..scripted(mutation) }, async |s| {
+            s.settle_with_slots().await;
+            let writes = [(Method::PUT, "kv", "new"), (Method::DELETE, "kv", ""), (Method::POST, "maps", r#"{"set": {"new": 1}}"#)];
+            let path = |key: usize| format!("/v1/{}/cache/key{key}", writes[key % 3].1);
+            join_all((0..30).map(async |key| s.put(1, &format!("cache/key{key}"), "old").await)).await;
+            http(&s, 0, "/v1/maps/cache/first", writes[2].2).await;
+            pause(5_000).await;
+            for remote in [1, 2, 4, 5] {
+                lock(&s.world.net).cut(0, remote, true);
+            }
+            join_all((0..30).map(async |key| s.ask(0, writes[key % 3].0.clone(), &path(key), &[], writes[key % 3].2).await)).await;
+            pause(10).await;
+            s.power_off(0).await;
+            s.cut(0, false);
+            s.restart(0, true).await;
+            pause(10_000).await;
+            let mut differences = [0; 3];
+            for key in 0..30 {
+                differences[key % 3] += usize::from(http(&s, 3, &path(key), "").await != http(&s, 1, &path(key), "").await);
+            }
+            differences
+        })
+    };
+    let [correct, with_bug] = [None, Some(Mutation::RecoverAlone)].map(differences);
+    assert!(correct == [0; 3] && !with_bug.contains(&0), "{correct:?} and {with_bug:?}");
 }
 
 #[test]

@@ -83,18 +83,17 @@ impl StateExchange {
         self.check_namespaces(&entries)?;
         self.observe_times(&entries)?;
         let mut follow_up = CacheFollowUp::default();
-        let [mut durable, mut cached, mut unlogged] = [const { Vec::new() }; 3];
+        let mut durable = Vec::new();
+        let mut cached = Vec::new();
         for entry in entries {
-            let is_unlogged = self.operations.recovery.may_be_unlogged(&entry.record);
             let placed = self.placed(entry);
             if !placed.evictable {
                 durable.push(placed);
             } else if self.admit(&self.local.view.load(), source, &placed, &mut follow_up) {
-                if is_unlogged { unlogged.push(placed) } else { cached.push(placed) }
+                cached.push(placed);
             }
         }
-        let mut changed = self.commit_or_evict(cached, false, &mut follow_up).await?;
-        changed += self.commit_or_evict(unlogged, true, &mut follow_up).await?;
+        let changed = self.commit_or_evict(cached, &mut follow_up).await?;
         self.follow_up(source, follow_up).await?;
         Ok(changed + self.commit(durable, false).await?)
     }
@@ -128,14 +127,14 @@ impl StateExchange {
     }
 
     /// A write that this cache cannot hold is evicted everywhere, or anti-entropy would fetch it for ever (C10).
-    async fn commit_or_evict(&self, entries: Vec<Placed>, log: bool, follow_up: &mut CacheFollowUp) -> Result<u64, WriteError> {
-        match self.commit(entries.clone(), log).await {
+    async fn commit_or_evict(&self, entries: Vec<Placed>, follow_up: &mut CacheFollowUp) -> Result<u64, WriteError> {
+        match self.commit(entries.clone(), false).await {
             Err(WriteError::Full(_)) => {}
             result => return result,
         }
         let mut changed = 0;
         for placed in entries {
-            match self.commit(vec![placed.clone()], log).await {
+            match self.commit(vec![placed.clone()], false).await {
                 Err(WriteError::Full(_)) => follow_up.evict(&placed),
                 result => changed += result?,
             }

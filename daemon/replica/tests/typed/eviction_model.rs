@@ -32,6 +32,7 @@ enum Bug {
     KeepEvictedEditsLocal,
     CollectDuringRecovery,
     SkipLostWrites,
+    RecoverAlone,
 }
 
 /// What a check may do, each once and in any order.
@@ -46,6 +47,8 @@ enum Event {
     Evict,
     /// The replica loses its record, and keeps its log.
     Crash,
+    /// It loses its log too, after its last write has reached another replica.
+    LoseLog,
     /// A new replica takes its place, and fetches the key from the next one.
     Move,
 }
@@ -56,7 +59,7 @@ enum Action {
     Send(usize, usize),
     Receive(usize, usize),
     Collect(usize),
-    /// A crashed replica compares its key with another's.
+    /// After a crash, a replica compares its key with another's.
     Compare(usize, usize),
 }
 
@@ -230,6 +233,7 @@ impl EvictionModel {
             }
             Event::Evict => self.evict(cluster, at, held.filter(|held| oldest_write(held).is_some())?.version.hlc),
             Event::Crash => self.crash(cluster, at),
+            Event::LoseLog => self.lose_log(cluster, at)?,
             Event::Move if replica.oldest_undelivered().is_none() && cluster.replicas.iter().all(|replica| replica.recovery.is_none()) => {
                 cluster.replicas[at] = Replica { record: cluster.replicas[(at + 1) % REPLICAS].record, ..Replica::default() };
                 for peer in others(at) {
@@ -256,6 +260,20 @@ impl EvictionModel {
                 self.evict(cluster, at, logged.version.hlc);
             }
         }
+    }
+
+    fn lose_log(&self, cluster: &mut Cluster, at: usize) -> Option<()> {
+        let lost = self.record(cluster.replicas[at].logged.take())?.version;
+        others(at).find(|peer| self.record(cluster.replicas[*peer].record).is_some_and(|held| includes_write(&held, lost)))?;
+        self.crash(cluster, at);
+        cluster.replicas[at].links = Default::default();
+        let (promised, _) = cluster.replicas[at].recovery?;
+        if self.bug != Some(Bug::RecoverAlone) {
+            for peer in others(at) {
+                cluster.replicas[peer].recovery = Some((promised, std::array::from_fn(|other| other != peer)));
+            }
+        }
+        Some(())
     }
 
     fn advance_watermarks(&self, cluster: &mut Cluster) {
@@ -383,11 +401,12 @@ fn violations(events: &[Event], bug: Option<Bug>) -> HashMap<&'static str, Vec<A
 #[test]
 #[expect(clippy::disallowed_methods, reason = "the long run is chosen by the environment")]
 fn c2_replicas_agree_on_a_whole_key_whatever_an_eviction_meets() {
-    use Event::{Crash, Evict, Fill, Move, Set, Touch};
+    use Event::{Crash, Evict, Fill, LoseLog, Move, Set, Touch};
     let all = [Fill, Touch, Set, Evict, Crash, Move];
     let mut checks = Vec::from(all.map(|event| vec![Evict, event]));
-    checks.extend([vec![Evict, Touch, Move], vec![Evict, Set, Crash]]);
+    checks.extend([vec![Evict, Touch, Move], vec![Evict, Set, Crash], vec![Evict, LoseLog]]);
     if std::env::var("SEEDS").is_ok_and(|seeds| seeds == "long") {
+        checks.extend([Touch, Set].map(|event| vec![Evict, event, LoseLog]));
         for (index, first) in all.into_iter().enumerate() {
             checks.extend(all[index + 1..].iter().map(|second| vec![Evict, first, *second]));
         }
@@ -398,8 +417,8 @@ fn c2_replicas_agree_on_a_whole_key_whatever_an_eviction_meets() {
 
 #[test]
 fn c2_the_model_needs_each_rule() {
-    use Event::{Crash, Evict, Set, Touch};
-    let cases: [(Bug, &[Event], &str); 7] = [
+    use Event::{Crash, Evict, LoseLog, Set, Touch};
+    let cases: [(Bug, &[Event], &str); 8] = [
         (Bug::EvictAsDelete, &[Evict, Touch], "whole"),
         (Bug::EvictAsDelete, &[Evict, Set], "a later string survives"),
         (Bug::Backdate, &[Evict], "nothing returns"),
@@ -407,6 +426,7 @@ fn c2_the_model_needs_each_rule() {
         (Bug::KeepEvictedEditsLocal, &[Evict, Touch, Set], "agreement"),
         (Bug::CollectDuringRecovery, &[Evict, Crash], "nothing returns"),
         (Bug::SkipLostWrites, &[Set, Crash], "nothing returns"),
+        (Bug::RecoverAlone, &[Set, LoseLog], "agreement"),
     ];
     let missed = Vec::from_iter(cases.iter().filter(|(bug, events, property)| !violations(events, Some(*bug)).contains_key(property)));
     assert!(missed.is_empty(), "{missed:?}");

@@ -88,6 +88,8 @@ fn tune(options: &mut NodeOptions, hint_bytes: u64) {
     options.hints.age_max = LOG_AGE;
     options.hints.bytes_max = hint_bytes;
     options.sweep = (Duration::from_millis(200), 128);
+    // More frequent anti-entropy would hide what replication misses.
+    options.repair.interval = NodeOptions::default().repair.interval;
 }
 
 fn id_of(scenario: &Scenario, daemon: usize) -> NodeId {

@@ -30,6 +30,9 @@ pub(crate) enum CacheRequest {
     HeldBytes(KeyTags),
     /// The sender is about to stop. The receiver responds once it has fetched the bytes that it lacks of these keys.
     FetchBytes(Vec<RecordName>),
+    /// The sender has started at this time after a crash. The response says whether the receiver has since compared its cache with every
+    /// member (C10).
+    Crashed(Hlc),
 }
 
 impl StateExchange {
@@ -50,6 +53,7 @@ impl AntiEntropy {
             CacheRequest::Forgotten(keys) => wire::encode(&self.states.serve_forgotten(&keys)),
             CacheRequest::HeldBytes(tags) => wire::encode(&self.states.serve_held_bytes(tags)),
             CacheRequest::FetchBytes(names) => wire::encode(&self.states.fill_remote_strings(Some(from), names).await),
+            CacheRequest::Crashed(started) => wire::encode(&self.operations.recovery.serve_crashed(from, started)),
         })
     }
 }

@@ -6,8 +6,10 @@
 //! ```
 //!
 //! The second comparison finds a write that its daemon delivered, and dropped, during the first. This daemon's stable time stands still
-//! until then, so that its peers keep their tombstones. The same comparisons follow the removal of a member, whose last writes may have
-//! reached only some replicas.
+//! until then, so that its peers keep their tombstones.
+//!
+//! The last writes of a member that has crashed or was removed may have reached only some replicas, and be in no log. So all members then
+//! make the same comparisons. A daemon that has crashed waits for theirs before its second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,7 +19,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use isochrone_ident::{Hlc, Kind, NodeId, Slot, StoreId, WallMicros, lock};
 use isochrone_replica::internal::{ObjectChanges, includes_write};
-use isochrone_replica::{Entry, Record, Sequence, supersedes};
+use isochrone_replica::{Entry, Sequence, supersedes};
 use isochrone_store::internal::{KeyTag, ReplicaStore, ReplicatedCache};
 use isochrone_store::{FactKey, Logged, Store};
 use serde::{Deserialize, Serialize};
@@ -25,6 +27,7 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::host::NodeCacheHost;
+use super::messages::CacheRequest;
 use crate::cluster::home_state::{HAND_OVER_POLL, HomePhase};
 use crate::cluster::identity::{self, IdentityError};
 use crate::cluster::local::LocalNode;
@@ -76,6 +79,10 @@ struct RecoveryState {
     /// A peer is compared once its writes up to this time have arrived. Otherwise its backlog would be pulled too.
     backlog_end: Hlc,
     is_upgrade_unfinished: bool,
+    /// Whether the loss is from this daemon's last run.
+    has_crashed: bool,
+    /// When each peer has started after its last crash.
+    crashes: BTreeMap<NodeId, Hlc>,
 }
 
 pub(crate) struct CacheRecovery {
@@ -104,12 +111,14 @@ impl CacheRecovery {
         progress: CacheProgress,
         started: Hlc,
     ) -> Self {
+        // A new store begins with a loss too.
+        let has_crashed = store.unrecovered_loss().is_some() && !progress.received.is_empty();
         let recovery = Self {
             local: Arc::clone(&watermarks.local),
             watermarks: Arc::clone(watermarks),
             store: store.clone(),
             host,
-            state: Mutex::new(RecoveryState { progress, backlog_end: started, ..RecoveryState::default() }),
+            state: Mutex::new(RecoveryState { progress, backlog_end: started, has_crashed, ..RecoveryState::default() }),
             restored: AtomicU64::new(0),
             has_uncompared_peer: AtomicBool::new(true),
             fetched: Mutex::default(),
@@ -146,15 +155,14 @@ impl CacheRecovery {
         self.store.unrecovered_loss().is_some() || !lock(&self.state).progress.pending.is_empty()
     }
 
-    /// Whether a peer's record may have a write of this daemon's last run, which a crash may have removed from the log.
-    pub(crate) fn may_be_unlogged(&self, record: &Record) -> bool {
-        if self.store.unrecovered_loss().is_none() {
-            return false;
+    /// Serves [`CacheRequest::Crashed`].
+    pub(super) fn serve_crashed(&self, peer: NodeId, started: Hlc) -> bool {
+        let mut state = lock(&self.state);
+        if state.crashes.insert(peer, started) != Some(started) {
+            // Only writes that a crash may lose can be missing, so the age of reads stays as it is.
+            self.schedule(&mut state, Hlc(u64::MAX));
         }
-        let is_undelivered = |(node, at)| node == self.local.id() && self.watermarks.delivered_through() < at;
-        // A merged state shows only each daemon's latest write, which may be from this run.
-        record.as_typed().is_some_and(|typed| typed.seen().any(is_undelivered))
-            || (is_undelivered((record.version.node, record.version.hlc)) && record.version.hlc < self.started)
+        state.progress.pending.keys().all(|member| state.compared.contains_key(member))
     }
 
     /// Has the cache compared with every member.
@@ -193,7 +201,8 @@ impl CacheRecovery {
             }
             self.lost.notify_one();
         }
-        let RecoveryState { progress, compared, loss, .. } = &mut *state;
+        let RecoveryState { progress, compared, loss, has_crashed, crashes, .. } = &mut *state;
+        crashes.retain(|peer, _| self.local.view.load().members.contains_key(peer));
         progress.pending.retain(|peer, _| self.local.view.load().members.contains_key(peer) && compared.get(peer) != Some(&COMPARISONS));
         let is_connecting = self.local.home.phase() == HomePhase::Connecting;
         let is_uncompared = |peer| !compared.contains_key(peer) && (is_connecting || self.local.is_reachable(*peer));
@@ -204,6 +213,7 @@ impl CacheRecovery {
         }
         if progress.pending.is_empty() && self.is_log_restored() {
             self.store.mark_recovered(*loss);
+            *has_crashed = false;
         }
         self.watermarks.verified_through.store(progress.pending.values().min().map_or(u64::MAX, |since| since.0), Ordering::Release);
     }
@@ -265,10 +275,28 @@ impl AntiEntropy {
         }
     }
 
+    /// Compares the cache with a peer's. Returns `false` if that must wait for the peer's own comparisons.
+    async fn compare_in_turn(&self, peer: NodeId) -> Result<bool, ExchangeError> {
+        let recovery = &self.operations.recovery;
+        let has_crashed = lock(&recovery.state).has_crashed;
+        if has_crashed && !self.local.options.has_planted_bug(Mutation::RecoverAlone) {
+            let has_compared: bool = self.states.call_cache(peer, &CacheRequest::Crashed(recovery.started)).await?;
+            if !has_compared && lock(&recovery.state).compared.contains_key(&peer) {
+                return Ok(false);
+            }
+        }
+        self.catch_up_cache(peer).await?;
+        Ok(true)
+    }
+
     async fn recover_from(&self, peer: NodeId, round: u64) {
-        if let Err(reason) = self.catch_up_cache(peer).await {
-            tracing::debug!(%peer, %reason, "cannot compare the cache yet; retrying");
-            return sleep(self.local.options.backoff.1).await;
+        match self.compare_in_turn(peer).await {
+            Ok(true) => {}
+            Ok(false) => return,
+            Err(reason) => {
+                tracing::debug!(%peer, %reason, "cannot compare the cache yet; retrying");
+                return sleep(self.local.options.backoff.1).await;
+            }
         }
         let mut state = lock(&self.operations.recovery.state);
         if state.round == round {
