@@ -18,7 +18,8 @@ fn all_daemons_report_a_stale_backup_even_after_a_restart() {
     until_within("no backup is reported", TIMEOUT, || (0..3).all(|region| last(&dev, region) == Some(0)));
     succeed(&["backup", "--to", &safe, "--stale-after", "1s", "--admin-url", &dev.region(0, "admin")], state);
     let at = last(&dev, 0);
-    assert!(at > Some(0) && last(&dev, 1) == at && last(&dev, 2) == at);
+    assert!(at > Some(0), "{at:?}");
+    assert_eq!([last(&dev, 1), last(&dev, 2)], [at; 2]);
     assert!(dev.end("-TERM"));
 
     let dev = Dev::start(&state.join("dev"));
