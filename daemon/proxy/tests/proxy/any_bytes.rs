@@ -102,13 +102,20 @@ proptest! {
         which in any::<prop::sample::Index>(),
         other in "[a-z]{1,3}",
     ) {
-        let words: Vec<String> = headers
-            .iter()
-            .filter(|(name, _)| !name.as_str().starts_with("typo3"))
-            .flat_map(|(_, line)| line.as_bytes().split(|byte| b" \t,\"".contains(byte)))
-            .filter_map(|word| String::from_utf8(word.to_vec()).ok().filter(|word| !word.is_empty()))
-            .collect();
-        for word in words.get(which.index(words.len().max(1))).into_iter().chain([&other]) {
+        let mut words = Vec::new();
+        for (name, line) in headers.iter().filter(|(name, _)| !name.as_str().starts_with("typo3")) {
+            let texts = line.as_bytes().split(|byte| b" \t,\"".contains(byte)).filter_map(|word| str::from_utf8(word).ok());
+            for word in texts.filter(|word| !word.is_empty()) {
+                words.push(word.to_owned());
+                // Only Cloudflare's tags also count in lower case.
+                if name == "cache-tag" {
+                    words.push(word.to_ascii_lowercase());
+                }
+            }
+        }
+        let capitalised = words.iter().find(|word| word.bytes().any(|byte| byte.is_ascii_uppercase()));
+        let lower_case = capitalised.map(|word| word.to_ascii_lowercase());
+        for word in words.get(which.index(words.len().max(1))).into_iter().chain(&lower_case).chain([&other]) {
             let (cache, key) = cache_with("shop.example", "/a", headers.clone());
             cache.purge(&Purge { what: PurgeWhat::Tag(word.clone()), soft: false }, NOW);
             prop_assert_eq!(cache.entry(&key).is_none(), words.contains(word), "{}", word);
