@@ -110,6 +110,10 @@ impl Element {
         writes.chain(self.runs.iter().map(|run| run.total.at.max(run.removed_at))).max().unwrap_or_default()
     }
 
+    pub(super) fn is_removed_by(&self, time: Hlc) -> bool {
+        !self.is_live() && self.changed_at() <= time
+    }
+
     /// The first edit of each of its parts.
     pub(super) fn dots(&self) -> impl Iterator<Item = Dot> {
         self.parts().map(|(dot, _)| dot)
@@ -147,6 +151,18 @@ impl Element {
         let mut joined = Self { writes: [&self.writes[..], &other.writes].concat(), runs: [&self.runs[..], &other.runs].concat() };
         joined.normalize();
         joined
+    }
+
+    /// A join to which an element that was removed by `settled` adds no parts. A node that has pruned it and then written it again lacks
+    /// them, and its replicas must get the same state (C1).
+    pub(super) fn join_pruned(&self, other: &Self, settled: Hlc) -> Self {
+        let joined = self.join(other);
+        let kept = match (self.is_removed_by(settled), other.is_removed_by(settled)) {
+            (true, false) => other,
+            (false, true) => self,
+            _ => return joined,
+        };
+        joined.filtered(|dot, _| kept.dots().any(|own| own == dot))
     }
 
     /// Sorts the parts, and merges those that correspond.

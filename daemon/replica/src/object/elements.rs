@@ -40,7 +40,7 @@ impl Item {
     }
 
     pub(super) fn is_removed_by(&self, time: Hlc) -> bool {
-        !self.element.is_live() && self.element.changed_at() <= time
+        self.element.is_removed_by(time)
     }
 }
 
@@ -236,7 +236,7 @@ impl Elements {
         smaller.for_each_different(larger, &mut |item| {
             let item = match larger.get(item.kind, &item.name) {
                 None => Arc::clone(item),
-                Some(held) => Arc::new(Item { element: held.join(&item.element), name: item.name.clone(), ..**item }),
+                Some(held) => Arc::new(Item { element: held.join_pruned(&item.element, settled), name: item.name.clone(), ..**item }),
             };
             needs_pruning |= item.is_removed_by(settled);
             joined.insert_item(item);

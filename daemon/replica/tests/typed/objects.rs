@@ -224,6 +224,44 @@ proptest! {
         replicas.converge();
     }
 
+    /// Only writers send their state, so no replica learns what another's merge has left.
+    #[test]
+    fn c1_replication_alone_makes_replicas_equal_while_removed_elements_are_dropped_and_written_again(
+        kind in prop::sample::select(vec![Hash, Set, SortedSet]),
+        steps in prop::collection::vec((0..NODES, 0..12_u8, 1..8_u8), 1..60),
+    ) {
+        let mut replicas = Replicas { is_format_4: true, ..Replicas::new() };
+        let mut unsent = BTreeSet::new();
+        for (node, action, count) in steps {
+            match action {
+                0..7 => {
+                    for name in 0..count {
+                        let step = match action {
+                            0 if kind != Set => Step::IncrementElement(kind, name, 1),
+                            0..3 => Step::SetElement(kind, name, 1),
+                            3 if count == 1 => Step::Delete,
+                            _ => Step::Remove(name),
+                        };
+                        replicas.play(node, &step);
+                    }
+                    unsent.extend((0..NODES).map(|peer| (peer, node)));
+                }
+                7..9 => {
+                    let from = usize::from(count) % NODES;
+                    unsent.remove(&(node, from));
+                    replicas.pull(node, from);
+                }
+                _ => {
+                    for (node, from) in std::mem::take(&mut unsent) {
+                        replicas.pull(node, from);
+                    }
+                    prop_assert_eq!(&replicas.records[1..], &replicas.records[..NODES - 1]);
+                    replicas.settled = version(replicas.now_ms, 0).hlc;
+                }
+            }
+        }
+    }
+
     /// A client sets the TTL only when it creates the key.
     #[test]
     fn c4_no_merge_leaves_a_key_without_the_ttl_that_its_creators_gave_it(history in history()) {
