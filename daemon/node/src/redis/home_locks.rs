@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use isochrone_config::NamespaceSpec;
-use isochrone_ident::{Key, Kind, Namespace, NodeId, Slot, lock};
+use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, Slot, lock};
 use isochrone_replica::Record;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -32,6 +32,8 @@ pub(super) struct LockedKeys {
     pub(super) guards: BTreeMap<Slot, SlotGuard>,
     /// The records that the batch has read. Its changes apply to them, whatever is evicted or received meanwhile (C2, C5).
     pub(super) records: BTreeMap<Key, Option<Record>>,
+    /// The stable time before they were read.
+    pub(super) stable: Hlc,
     /// The view in which this daemon is their home. A new home waits for the batch, so its part commits here in any case (C3).
     pub(super) view: Arc<ClusterView>,
     pinned_bytes: usize,
@@ -39,8 +41,8 @@ pub(super) struct LockedKeys {
 }
 
 impl LockedKeys {
-    const fn new(view: Arc<ClusterView>, until: Instant) -> Self {
-        Self { guards: BTreeMap::new(), records: BTreeMap::new(), view, pinned_bytes: 0, until }
+    const fn new(view: Arc<ClusterView>, stable: Hlc, until: Instant) -> Self {
+        Self { guards: BTreeMap::new(), records: BTreeMap::new(), stable, view, pinned_bytes: 0, until }
     }
 }
 
@@ -160,7 +162,8 @@ impl RedisPath {
     /// Serves a [`LockRequest`]. Unless it succeeds, the holder has no locks here afterwards.
     pub(super) async fn grant_locks(&self, holder: NodeId, request: LockRequest, is_for_delete: bool, deadline: Instant) -> LockOutcome {
         let view = self.local.view.load_full();
-        let mut locked = self.state.granted.take(holder, request.locks).unwrap_or_else(|| LockedKeys::new(Arc::clone(&view), deadline));
+        let granted = self.state.granted.take(holder, request.locks);
+        let mut locked = granted.unwrap_or_else(|| LockedKeys::new(Arc::clone(&view), self.watermarks.stable(), deadline));
         if !Arc::ptr_eq(&locked.view.placement, &view.placement) {
             return LockOutcome::Busy;
         }

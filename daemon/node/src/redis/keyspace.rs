@@ -8,7 +8,7 @@ use bytes::Bytes;
 use foldhash::fast::RandomState;
 use isochrone_command::Refusal;
 use isochrone_command::internal::{MemoryCharge, UNCHARGED_BYTES};
-use isochrone_ident::{Key, Slot};
+use isochrone_ident::{Hlc, Key, Slot};
 use isochrone_redis::internal::literal_prefix;
 use isochrone_redis::{Effect, Entry, Keyspace, NotLoaded, ScanPage, Value, ValueType};
 use isochrone_replica::Record;
@@ -85,6 +85,8 @@ pub(super) struct BatchKeys<'a> {
     pub(super) guards: BTreeMap<Slot, SlotGuard>,
     /// The records that another daemon has read under these locks.
     pub(super) pinned: BTreeMap<Key, Option<Record>>,
+    /// The stable time before any of the keys was read.
+    pub(super) stable: Hlc,
     listings: BTreeMap<ListingRequest, Listing>,
     /// The listing that a suspended script waits for. It is used once.
     script_listing: Option<(ListingRequest, Listing)>,
@@ -113,6 +115,7 @@ impl<'a> BatchKeys<'a> {
             last_position: 0,
             guards: BTreeMap::new(),
             pinned: BTreeMap::new(),
+            stable: router.path.watermarks.stable(),
             listings: BTreeMap::new(),
             script_listing: None,
             has_listed: false,
@@ -277,7 +280,7 @@ impl<'a> BatchKeys<'a> {
             record = record.map(|record| path.without_value(loaded.spec, record));
         }
         let has_omitted_members = is_for_delete && records::omit_members(&mut record);
-        path.load_local_record(loaded, record);
+        path.load_local_record(loaded, record, self.stable);
         if has_omitted_members && let Some(entry) = &mut loaded.entry {
             entry.value = Value::String(Bytes::new());
         }

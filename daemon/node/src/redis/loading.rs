@@ -223,6 +223,7 @@ impl<'a> Execution<'a> {
     pub(super) fn adopt(&mut self, locked: LockedKeys) -> Result<(), Refusal> {
         self.keys.guards = locked.guards;
         self.keys.pinned = locked.records;
+        self.keys.stable = locked.stable;
         // Waiting for memory would release the locks, and other homes may have committed already.
         self.keys.free_bytes += self.path.state.memory.bytes_max();
         for key in &self.shape.keys {

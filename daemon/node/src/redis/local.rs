@@ -39,6 +39,8 @@ pub(super) struct LoadedKey<'a> {
     is_replicated: bool,
     /// Whether it was read while no replica was reachable. A delete must keep rule C5 then too.
     pub(super) lacks_replica: bool,
+    /// The stable time before it was read from this daemon's store.
+    stable: Hlc,
     pub(super) access: KeyAccess,
 }
 
@@ -68,6 +70,7 @@ impl<'a> LoadedKey<'a> {
             entry: None,
             is_replicated: false,
             lacks_replica: false,
+            stable: Hlc::ZERO,
             access: KeyAccess::Use,
         }
     }
@@ -196,11 +199,13 @@ impl RedisPath {
 
     /// Reads a key from the local store. The caller holds the lock of its slot.
     pub(super) fn load_local(&self, loaded: &mut LoadedKey<'_>) -> Result<(), Refusal> {
-        self.load_local_record(loaded, self.read_local(loaded)?);
+        let stable = self.watermarks.stable();
+        self.load_local_record(loaded, self.read_local(loaded)?, stable);
         Ok(())
     }
 
-    pub(super) fn load_local_record(&self, loaded: &mut LoadedKey<'_>, record: Option<Record>) {
+    pub(super) fn load_local_record(&self, loaded: &mut LoadedKey<'_>, record: Option<Record>, stable: Hlc) {
+        loaded.stable = stable;
         self.load_record(loaded, record);
         loaded.is_replicated = self.local.has_cache_rules() && self.local.view.load().members.len() > 1;
     }
@@ -273,7 +278,8 @@ impl RedisPath {
         let stable = if is_cache { Hlc::ZERO } else { self.watermarks.stable() };
         let settled = self.watermarks.settled();
         if is_cache && loaded.stored.is_none() && self.store.unrecovered_loss().is_none() {
-            let collected = self.store.collected_through();
+            // A new or repaired replica also lacks the stable tombstones that it was never sent.
+            let collected = self.store.collected_through().max(loaded.stable);
             loaded.record = loaded.record.take().filter(|flush| flush.version.hlc > collected).or_else(|| Some(after_collected(collected)));
         }
         let bytes_before = loaded.record.as_ref().map_or(0, Record::bytes);

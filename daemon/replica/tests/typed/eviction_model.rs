@@ -33,6 +33,7 @@ enum Bug {
     CollectDuringRecovery,
     SkipLostWrites,
     RecoverAlone,
+    BeginAfterCollected,
 }
 
 /// What a check may do, each once and in any order.
@@ -94,6 +95,8 @@ struct Cluster {
     removed: Hlc,
     /// The time of the latest string.
     string: Option<Hlc>,
+    /// The time at which a hash was begun while nothing was in flight.
+    begun: Option<Hlc>,
 }
 
 /// Each distinct record once, so that a state is small.
@@ -220,7 +223,11 @@ impl EvictionModel {
         let held = self.record(replica.record);
         match event {
             Event::Fill if held.as_ref().and_then(string_of).is_none() => {
-                let collected = if replica.recovery.is_some() { Hlc::ZERO } else { end_of(replica.collected) };
+                if held.is_none() && cluster.is_quiet() {
+                    cluster.begun = Some(version.hlc);
+                }
+                let through = if self.bug == Some(Bug::BeginAfterCollected) { replica.collected } else { cluster.stable };
+                let collected = if replica.recovery.is_some() { Hlc::ZERO } else { end_of(through) };
                 self.write(cluster, at, with_fields(held.or_else(|| Some(after_collected(collected))), &["a", "b"], version)?);
             }
             Event::Touch if held.as_ref().is_some_and(|held| field_count(held) > 0) => {
@@ -384,6 +391,9 @@ impl Model for EvictionModel {
                 model.events.iter().any(|event| matches!(event, Event::Fill | Event::Touch))
                     || model.served(cluster).iter().flatten().all(has_own_version)
             }),
+            Property::<Self>::always("a new hash survives", |model, cluster| {
+                !cluster.is_quiet() || cluster.begun <= Some(cluster.removed) || model.served(cluster).iter().all(Option::is_some)
+            }),
             Property::<Self>::always("a later string survives", |model, cluster| {
                 let has_string = |served: &Option<Record>| served.as_ref().and_then(string_of).is_some();
                 !cluster.is_quiet() || cluster.string <= Some(cluster.removed) || model.served(cluster).iter().all(has_string)
@@ -417,8 +427,8 @@ fn c2_replicas_agree_on_a_whole_key_whatever_an_eviction_meets() {
 
 #[test]
 fn c2_the_model_needs_each_rule() {
-    use Event::{Crash, Evict, LoseLog, Set, Touch};
-    let cases: [(Bug, &[Event], &str); 8] = [
+    use Event::{Crash, Evict, Fill, LoseLog, Move, Set, Touch};
+    let cases: [(Bug, &[Event], &str); 9] = [
         (Bug::EvictAsDelete, &[Evict, Touch], "whole"),
         (Bug::EvictAsDelete, &[Evict, Set], "a later string survives"),
         (Bug::Backdate, &[Evict], "nothing returns"),
@@ -427,6 +437,7 @@ fn c2_the_model_needs_each_rule() {
         (Bug::CollectDuringRecovery, &[Evict, Crash], "nothing returns"),
         (Bug::SkipLostWrites, &[Set, Crash], "nothing returns"),
         (Bug::RecoverAlone, &[Set, LoseLog], "agreement"),
+        (Bug::BeginAfterCollected, &[Evict, Fill, Move], "a new hash survives"),
     ];
     let missed = Vec::from_iter(cases.iter().filter(|(bug, events, property)| !violations(events, Some(*bug)).contains_key(property)));
     assert!(missed.is_empty(), "{missed:?}");
