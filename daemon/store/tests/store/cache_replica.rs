@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version};
+use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, Slot, Version};
 use isochrone_replica::internal::evicted_through;
 use isochrone_store::internal::{CacheHost, ClusterConditions, EvictionForm, KeyRole, KeyTag, ReplicatedCache, UseReport};
 use isochrone_store::{Changed, Store, StoreOptions};
@@ -14,17 +14,20 @@ use crate::support::{World, cache, live, ns, read, run_paused, slot_of, version}
 const BUDGET_BYTES: u64 = 64 << 10;
 /// Later than any write of these tests.
 const FIRST_EVICTION: u64 = 1_000_000;
+const ABSENT: NodeId = NodeId(9);
 
 struct Replica {
     spilled_bytes_max: u64,
     clock: AtomicU64,
+    partitioned_since: Option<Hlc>,
 }
 
 impl CacheHost for Replica {
     fn conditions(&self) -> Option<ClusterConditions> {
         Some(ClusterConditions {
             form: EvictionForm::Record,
-            unreachable: vec![isochrone_ident::NodeId(9)],
+            unreachable: vec![ABSENT],
+            partitioned_since: self.partitioned_since,
             spilled_bytes_max: self.spilled_bytes_max,
             ..ClusterConditions::default()
         })
@@ -49,7 +52,10 @@ impl CacheHost for Replica {
 }
 
 async fn attach(store: &Store, spilled_bytes_max: u64) {
-    store.attach_cache(Box::new(Replica { spilled_bytes_max, clock: FIRST_EVICTION.into() })).await.expect("commits");
+    store
+        .attach_cache(Box::new(Replica { spilled_bytes_max, clock: FIRST_EVICTION.into(), partitioned_since: None }))
+        .await
+        .expect("commits");
 }
 
 /// Starts a store as a node does. Returns whether its cache had a loss to recover.
@@ -186,5 +192,26 @@ fn c9_a_key_stays_for_as_long_as_another_daemon_uses_it() {
             store.record_uses(UseReport::Used, &[KeyTag::of(slot_of(b"k1"), b"k1")]);
         }
         assert_eq!([is_evicted(&store, 1), is_evicted(&store, 2)], [false, true]);
+    });
+}
+
+#[test]
+fn c9_a_partition_spares_no_unused_key_at_the_cost_of_one_in_use() {
+    run_paused(async {
+        let world = World::default();
+        let store = world.open_with(StoreOptions { evictable_bytes_max: BUDGET_BYTES, ..world.options() });
+        let host = Replica { spilled_bytes_max: u64::MAX, clock: FIRST_EVICTION.into(), partitioned_since: Some(Hlc(0)) };
+        store.attach_cache(Box::new(host)).await.expect("commits");
+        write(&store, 1..51).await;
+        for key in (1..51).map(|hlc| format!("k{hlc}")) {
+            store.record_uses(UseReport::Credits(30), &[KeyTag::of(slot_of(key.as_bytes()), key.as_bytes())]);
+        }
+        for hlc in 51..71 {
+            let mut record = live(hlc, vec![0; 1000]);
+            record.version.node = ABSENT;
+            cache(&store, &format!("k{hlc}"), record).await;
+        }
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!((1..71).find(|hlc| is_evicted(&store, *hlc)), Some(51));
     });
 }
