@@ -285,3 +285,21 @@ fn r3_a_silent_neighbour_does_not_fail_the_writes_that_leave_the_region() {
         }
     });
 }
+
+#[test]
+fn c9_the_removal_of_a_silent_home_moves_no_slot_until_its_connection_has_ended() {
+    play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(None) }, async |s| {
+        s.settle_with_slots().await;
+        let epoch = async || s.at(0, async |node, _| node.status().placement.epoch_eventual).await;
+        let first_epoch = epoch().await;
+        let home = s.world.shape.nodes[3].node;
+        s.cut(3, true);
+        pause(1_100).await;
+        let check = async {
+            pause(700).await;
+            assert_eq!(epoch().await, first_epoch);
+            assert_eq!(s.at(0, async |node, _| node.status().placement.slots_moving).await, 0);
+        };
+        join(s.at(0, async move |node, _| node.remove_member(home, false).await), check).await.0.expect("it is removed");
+    });
+}

@@ -74,27 +74,34 @@ impl ClusterMembership {
             if state.members.len() < 2 || !state.members.contains_key(&node) {
                 return Ok(false);
             }
-            let progress = match move_out(&self.local.council, &self.local.mesh, node, self.local.options.propose_deadline).await? {
-                Some(progress) => progress.to_string(),
-                None => match self.drain_writes(node).await {
-                    Ok(0) if self.local.council.state().moved_away().contains(&node) => return Ok(true),
-                    // Another member has joined meanwhile, and the new placement assigns slots to this one again.
-                    Ok(0) => DepartureProgress::Moving { slots: 0 }.to_string(),
-                    Ok(left) => {
-                        return Err(OperatorRefusal::StillMoving(format!(
-                            "{left} of the last writes that node {node} accepted have not reached every other member; try again"
-                        )));
-                    }
-                    // It may have died just now. It then counts as reachable until its connection times out.
-                    Err(reason) => format!("has not confirmed the delivery of its last writes ({reason})"),
-                },
-            };
+            let Some(progress) = self.advance_removal(node).await? else { return Ok(true) };
             if Instant::now() >= until {
                 return Err(OperatorRefusal::StillMoving(format!("node {node} {progress}; try again")));
             }
             sleep(POLL_INTERVAL).await;
         }
         self.check_is_not_sole_replica(node).map(|()| false)
+    }
+
+    /// Takes one step towards the removal of a connected member. Returns what it is waiting for, or `None` when it can be removed.
+    async fn advance_removal(self: &Arc<Self>, node: NodeId) -> Result<Option<String>, OperatorRefusal> {
+        // Writers wait for a silent home until its connection ends, and use no key meanwhile. A move would displace their hot keys (C9).
+        if !self.local.is_reachable(node) {
+            return Ok(Some("does not respond".to_owned()));
+        }
+        if let Some(progress) = move_out(&self.local.council, &self.local.mesh, node, self.local.options.propose_deadline).await? {
+            return Ok(Some(progress.to_string()));
+        }
+        match self.drain_writes(node).await {
+            Ok(0) if self.local.council.state().moved_away().contains(&node) => Ok(None),
+            // Another member has joined meanwhile, and the new placement assigns slots to this one again.
+            Ok(0) => Ok(Some(DepartureProgress::Moving { slots: 0 }.to_string())),
+            Ok(left) => Err(OperatorRefusal::StillMoving(format!(
+                "{left} of the last writes that node {node} accepted have not reached every other member; try again"
+            ))),
+            // It may have died just now.
+            Err(reason) => Ok(Some(format!("has not confirmed the delivery of its last writes ({reason})"))),
+        }
     }
 
     /// Makes a member stop accepting writes, and waits for the delivery of its last ones. Returns how many are still undelivered.

@@ -94,6 +94,7 @@ impl RedisPath {
             let _ = self.call::<ForwardedOutcome>(home, &request, deadline).await;
         }
         let shape = BatchShape::of(&batch.commands, &[]);
+        // A write must wait for a silent home. If it arrived there after all, it would replace the client's next one.
         let outcome = if shape.may_write {
             self.call(home, &request, deadline).await
         } else {
