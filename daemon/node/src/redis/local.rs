@@ -274,7 +274,7 @@ impl RedisPath {
         let cap = records::expiry_cap(loaded.spec, loaded.entry.as_ref(), now_ms).inspect(|cap| cap.apply_to(&mut loaded.entry));
         let now = WallMicros(0).plus_millis(now_ms.cast_unsigned());
         let is_cache = loaded.is_replicated && loaded.spec.keeping == Retention::Evictable;
-        // A cache begins a key after all that it has collected, so a first deadline has nothing to discard (C2).
+        // A cache begins a key after the stable time, so a first deadline has nothing to discard (C2).
         let stable = if is_cache { Hlc::ZERO } else { self.watermarks.stable() };
         let settled = self.watermarks.settled();
         if is_cache && loaded.stored.is_none() && self.store.unrecovered_loss().is_none() {
