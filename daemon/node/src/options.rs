@@ -361,6 +361,8 @@ pub enum Mutation {
     AnnounceToHolders,
     /// E5: a quorum read leaves out a write that this daemon has accepted and not delivered.
     QuorumIgnoresOwnWrite,
+    /// C9: a new replica fetches keys without their uses.
+    FetchWithoutUses,
 }
 
 impl Mutation {

@@ -8,6 +8,7 @@ use isochrone_pins::StreamKind::{Call, Channel};
 use super::cache::messages::CacheRequest;
 use super::cache::previous_release::{RevalidationRequest, VersionPage};
 use super::cache::recovery::CacheProgress;
+use super::cache::uses::SlotUses;
 use super::count::CountRequest;
 use super::repair::messages::{CompareRequest, CompareResponse};
 use super::write::IdempotencyRecord;
@@ -33,6 +34,6 @@ fn m3_messages_keep_their_bytes() {
         .message::<VersionPage>("version-page", [])
         .message::<CacheProgress>("progress", [])
         .check("revalidation");
-    MessagePins::default().message::<CacheRequest>("request", []).check("evictable");
+    MessagePins::default().message::<CacheRequest>("request", []).message::<SlotUses>("uses", []).check("evictable");
     MessagePins::default().exchange::<CountRequest, Option<u64>>("count", Call(COUNT.0)).check("count");
 }

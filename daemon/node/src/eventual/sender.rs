@@ -18,7 +18,7 @@ use super::idle_streams::IDLE_CLOSE;
 use crate::cluster::format::SMALL_WRITES;
 use crate::cluster::peers::wait_for_peer;
 use crate::eventual::cache::evictions;
-use crate::eventual::cache::uses::TAGS_MAX;
+use crate::eventual::cache::uses::TAGS_PER_MESSAGE;
 use crate::eventual::log::OperationLog;
 use crate::options::Mutation;
 use crate::wire::cache::KeyTags;
@@ -321,7 +321,7 @@ impl ReplicationStream<'_> {
         };
         reports.extend(self.context.take_uses(self.peer));
         for (report, tags) in reports {
-            for tags in tags.chunks(TAGS_MAX / 8) {
+            for tags in tags.chunks(TAGS_PER_MESSAGE) {
                 self.out.send(wire::encode(&ReplicationMessage::Uses(report, KeyTags::of(tags.to_vec())))).await?;
             }
         }

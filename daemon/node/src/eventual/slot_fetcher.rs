@@ -211,6 +211,7 @@ fn majority_peers(context: &SlotFetcher, view: &ClusterView, source: NodeId, slo
 
 /// Fetches pages from one source until `slots` is empty. Completed slots are removed from `slots`.
 async fn fetch_from(context: &SlotFetcher, source: NodeId, epoch: Epoch, slots: &mut VecDeque<Slot>) -> Result<(), ExchangeError> {
+    context.states.fetch_uses(source, slots.make_contiguous()).await?;
     let mut after: SlotCursor = None;
     while !slots.is_empty() {
         let _hold = context.watermarks.hold_tombstones();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use isochrone_gossip::{Call, PeerBytes, Traffic};
-use isochrone_ident::{Hlc, NodeId};
+use isochrone_ident::{Hlc, NodeId, Slot};
 use isochrone_store::internal::{CacheCut, ReplicatedCache};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -33,6 +33,8 @@ pub(crate) enum CacheRequest {
     /// The sender has started at this time after a crash. The response says whether the receiver has since compared its cache with every
     /// member (C10).
     Crashed(Hlc),
+    /// The sender gains these slots. The response is a [`super::uses::SlotUses`] (C9).
+    Uses(Vec<Slot>),
 }
 
 impl StateExchange {
@@ -54,6 +56,7 @@ impl AntiEntropy {
             CacheRequest::HeldBytes(tags) => wire::encode(&self.states.serve_held_bytes(tags)),
             CacheRequest::FetchBytes(names) => wire::encode(&self.states.fill_remote_strings(Some(from), names).await),
             CacheRequest::Crashed(started) => wire::encode(&self.operations.recovery.serve_crashed(from, started)),
+            CacheRequest::Uses(slots) => wire::encode(&self.states.serve_uses(&slots)),
         })
     }
 }

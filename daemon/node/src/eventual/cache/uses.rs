@@ -9,18 +9,26 @@ use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 use isochrone_config::{NamespaceSpec, Retention};
-use isochrone_ident::{NodeId, Slot, lock};
+use isochrone_gossip::{Call, Traffic};
+use isochrone_ident::{Epoch, NodeId, Slot, lock};
 use isochrone_store::internal::{KeyTag, ReplicatedCache, UseReport};
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::messages::CacheRequest;
 use crate::cluster::view::ClusterView;
 use crate::eventual::log::OperationLog;
+use crate::eventual::merge::StateExchange;
 use crate::options::Mutation;
+use crate::wire;
+use crate::wire::cache::KeyTags;
+use crate::wire::error::ExchangeError;
 
 /// The bitmap of a pass has 1 MiB. Keys that share a bit do so for one pass.
 const REPORTED_BITS: u32 = 23;
-/// The most tags that wait in one queue, and that one message has. Others are reported in a later pass.
-pub(crate) const TAGS_MAX: usize = 1 << 16;
+/// The most tags that wait in one queue. Others are reported in a later pass.
+pub(super) const TAGS_MAX: usize = 1 << 16;
+pub(crate) const TAGS_PER_MESSAGE: usize = TAGS_MAX / 8;
 const PASSES_PER_TURNOVER: u64 = 4;
 /// Other replicas may turn over faster than this daemon.
 const PASS_MAX: Duration = Duration::from_secs(60);
@@ -41,6 +49,15 @@ pub(crate) struct KeyUses {
     reported: [OnceLock<Box<[AtomicU64]>>; 2],
     pass: AtomicU64,
     queues: Mutex<UseQueues>,
+    /// The slots whose uses this daemon has fetched, each with the epoch of its move.
+    fetched: Mutex<BTreeMap<Slot, Epoch>>,
+}
+
+/// The uses of the first `slots` that were requested.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SlotUses {
+    slots: usize,
+    reports: Vec<(UseReport, KeyTags)>,
 }
 
 impl KeyUses {
@@ -148,6 +165,49 @@ impl OperationLog {
             reports.entry(report).or_default().push(tag);
         }
         reports
+    }
+}
+
+impl StateExchange {
+    /// Fetches the uses of the slots that this daemon gains, once in a move. Call it before reading their keys from `peer`: the
+    /// replication streams may lag, and a full cache would evict the keys as soon as they arrive.
+    pub(crate) async fn fetch_uses(&self, peer: NodeId, slots: &[Slot]) -> Result<(), ExchangeError> {
+        if !self.local.replicates_evictions() || self.local.options.has_planted_bug(Mutation::FetchWithoutUses) {
+            return Ok(());
+        }
+        let view = self.local.view.load_full();
+        let fetched = &self.operations.uses.fetched;
+        let is_needed = |slot: &Slot| {
+            view.joiners(*slot).contains(&self.local.id())
+                && view.sources(*slot).contains(&peer)
+                && lock(fetched).get(slot) != Some(&view.epoch())
+        };
+        let mut needed = Vec::from_iter(slots.iter().copied().filter(is_needed));
+        while !needed.is_empty() {
+            let call = Call::new(wire::EVICTABLE, wire::encode(&CacheRequest::Uses(needed.clone())), self.local.options.read_deadline);
+            let uses: SlotUses = wire::read(&self.local.mesh.ask(peer, Call { class: Traffic::Bulk, retries: true, ..call }).await?)?;
+            if !(1..=needed.len()).contains(&uses.slots) {
+                return Err(ExchangeError::Protocol("the uses are not those of the requested slots"));
+            }
+            for (report, tags) in uses.reports {
+                self.store.record_uses(report, &tags.into_tags());
+            }
+            lock(fetched).extend(needed.drain(..uses.slots).map(|slot| (slot, view.epoch())));
+        }
+        Ok(())
+    }
+
+    pub(super) fn serve_uses(&self, requested: &[Slot]) -> SlotUses {
+        let mut reports = UseReports::new();
+        let (mut slots, mut tags) = (0, 0);
+        while slots < requested.len() && tags < TAGS_PER_MESSAGE {
+            for (report, tag) in self.store.used_keys(requested[slots]) {
+                reports.entry(report).or_default().push(tag);
+                tags += 1;
+            }
+            slots += 1;
+        }
+        SlotUses { slots, reports: reports.into_iter().map(|(report, tags)| (report, KeyTags::of(tags))).collect() }
     }
 }
 

@@ -158,6 +158,7 @@ impl AntiEntropy {
             let mine = self.roots(&comparison.scope, slots.to_vec()).await?;
             self.repair.forget_divergence(comparison.peer, slots.iter().copied());
             let apart: Vec<Slot> = differing(&mine, &theirs).into_iter().filter_map(|at| slots.get(at).copied()).collect();
+            self.states.fetch_uses(comparison.peer, &apart).await?;
             let steps = Vec::from_iter(apart.chunks(SLOTS_PER_STEP).map(|step| self.repair_step(comparison, step).boxed()));
             let mut steps = futures_util::stream::iter(steps).buffer_unordered(CONCURRENT_STEPS);
             while let Some(step) = steps.next().await {
