@@ -15,6 +15,7 @@ use isochrone_replica::Delivery;
 use isochrone_replica::Horizon;
 use isochrone_replica::Sequence;
 use isochrone_store::Store;
+use isochrone_store::internal::ReplicatedCache;
 use tokio::sync::watch;
 
 use crate::backup::BackupService;
@@ -124,7 +125,8 @@ pub(crate) fn assemble(
         runtime: tokio::runtime::Handle::current(), mesh, council, clock, traffic, flushes);
     // An earlier run cannot have promised a watermark beyond its last timestamp.
     let watermarks = part!(MemberWatermarks uses local; owns horizon: Mutex::new(Horizon::default()), heard_from_all: AtomicU64::new(0),
-        stable_through: AtomicU64::new(0), settled: AtomicU64::new(0), promised: AtomicU64::new(stored.last.0), delivered: AtomicU64::new(stored.promised.0),
+        stable_through: AtomicU64::new(0), highest_stable: AtomicU64::new(store.collected_through().0), settled: AtomicU64::new(0),
+        promised: AtomicU64::new(stored.last.0), delivered: AtomicU64::new(stored.promised.0),
         verified_through: AtomicU64::new(u64::MAX), pulls: Mutex::default(), heard: watch::Sender::new(()), requested: Mutex::default());
     let sessions = part!(SessionTokens uses local, watermarks);
     let announcements = Arc::new(Announcements::new());

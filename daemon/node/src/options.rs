@@ -363,6 +363,8 @@ pub enum Mutation {
     QuorumIgnoresOwnWrite,
     /// C9: a new replica fetches keys without their uses.
     FetchWithoutUses,
+    /// E7: after a start, a record that was deleted long ago counts as undelivered.
+    ForgetStableTime,
 }
 
 impl Mutation {

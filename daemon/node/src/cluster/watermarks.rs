@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::cluster::local::LocalNode;
+use crate::options::Mutation;
 use crate::wire::{self, WatermarkRequest};
 
 /// The shortest interval between two requests for a member's heartbeats, and the timeout of one.
@@ -28,6 +29,7 @@ pub(crate) struct MemberWatermarks {
     pub(crate) horizon: Mutex<Horizon>,
     pub(crate) heard_from_all: AtomicU64,
     pub(crate) stable_through: AtomicU64,
+    pub(crate) highest_stable: AtomicU64,
     /// The settled time (R2).
     pub(crate) settled: AtomicU64,
     /// The stable time that this node has promised. No other node's stable time exceeds it.
@@ -71,7 +73,9 @@ impl MemberWatermarks {
         let mut horizon = lock(&self.horizon);
         change(&mut horizon);
         self.heard_from_all.store(horizon.heard_from_all().0, Ordering::Release);
-        self.stable_through.store(horizon.stable_through().0, Ordering::Release);
+        let stable = horizon.stable_through().0;
+        self.highest_stable.fetch_max(stable, Ordering::AcqRel);
+        self.stable_through.store(stable, Ordering::Release);
         let own = horizon.heard(self.local.id()).stable_through.0;
         self.promised.fetch_max(own, Ordering::AcqRel);
         self.delivered.fetch_max(own, Ordering::AcqRel);
@@ -122,5 +126,14 @@ impl MemberWatermarks {
     /// The stable time: no write at or before it can still arrive at any replica. Lock-free, because every read calls it.
     pub(crate) fn stable(&self) -> Hlc {
         Hlc(self.stable_through.load(Ordering::Acquire))
+    }
+
+    /// A record up to this time that a replica lacks was deleted (E7). The stable time cannot tell, because it falls to zero at a start and
+    /// when a member joins.
+    pub(crate) fn highest_stable(&self) -> Hlc {
+        if self.local.options.has_planted_bug(Mutation::ForgetStableTime) {
+            return self.stable();
+        }
+        Hlc(self.highest_stable.load(Ordering::Acquire))
     }
 }

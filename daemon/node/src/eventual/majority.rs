@@ -183,7 +183,7 @@ impl ReadPath {
     /// cannot race with dropping a tombstone, because this commit is queued before any later commit that drops one.
     pub(crate) async fn serve_read_repair(&self, body: &PeerBytes) -> Result<Bytes, ExchangeError> {
         let ReadRepairRequest { entry } = wire::read(body)?;
-        let is_settled = entry.record.version.hlc <= self.watermarks.stable();
+        let is_settled = entry.record.version.hlc <= self.watermarks.highest_stable();
         if is_settled && !self.local.options.has_planted_bug(Mutation::AcceptStaleRepair) {
             return Ok(Bytes::new());
         }

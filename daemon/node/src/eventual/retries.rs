@@ -84,7 +84,7 @@ impl WritePath {
             self.store.get(ClusterView::slot(&item.ns, item.key.as_bytes()), &item.ns, item.kind, item.key.as_bytes()).ok().flatten()
         };
         // A restored write may arrive after its timestamp is stable, when a later tombstone has already been dropped (E7).
-        let is_late = |record: &Record| is_put_back(record.version) && record.version.hlc <= self.watermarks.stable();
+        let is_late = |record: &Record| is_put_back(record.version) && record.version.hlc <= self.watermarks.highest_stable();
         items.retain(|item| !matches!(&item.what, ItemBody::State(record) if is_late(record) && held(item).is_none()));
         if !self.detect_retries(answers) || self.local.options.has_planted_bug(Mutation::RepeatsWin) {
             return Ok(());

@@ -215,7 +215,11 @@ async fn fetch_from(context: &SlotFetcher, source: NodeId, epoch: Epoch, slots: 
     let mut after: SlotCursor = None;
     while !slots.is_empty() {
         let _hold = context.watermarks.hold_tombstones();
-        let response = fetch(context, source, FetchRequest { slots: slots.iter().copied().collect(), after: after.clone(), epoch }).await?;
+        let stable = context.watermarks.highest_stable();
+        let request = FetchRequest { slots: slots.iter().copied().collect(), after: after.clone(), epoch };
+        let mut response = fetch(context, source, request).await?;
+        // The source may be a new member, which has yet to learn the stable time.
+        response.stable_through = response.stable_through.max(stable);
         let bytes: usize = response.pages.iter().flat_map(|p| &p.entries).map(|e| e.record.bytes() + e.key.as_bytes().len()).sum();
         after = commit_pages(context, source, slots, after, response).await?;
         metrics::counter!("isochrone_node_fill_bytes_total").increment(bytes as u64);
@@ -308,7 +312,9 @@ fn stale_local_records(
         |e: &Entry| e.record.version.hlc <= stable_through && (is_replaced(e) || (!there.contains(&(&e.ns, e.kind, &e.key)) && !counts(e)));
     let mut to_drop = Vec::new();
     visit_local_records(context, after, page, |e| {
-        if is_dead(e) {
+        // A new member with a slow clock may have written below the stable time.
+        let is_undelivered = e.record.version.node == context.local.id() && e.record.version.hlc > context.watermarks.delivered_through();
+        if is_dead(e) && !is_undelivered {
             to_drop.push((page.slot, e.ns.clone(), e.kind, e.key.clone(), e.record.version));
         }
     })?;
@@ -327,7 +333,7 @@ impl SlotFetcher {
             return Err(ExchangeError::NotReplica);
         }
         // Read before the scan, so that the scan contains every stable write or one that supersedes it.
-        let stable_through: Hlc = lock(&self.watermarks.horizon).stable_through();
+        let stable_through = self.watermarks.highest_stable();
         let (mut after, mut left, mut pages) = (request.after, self.local.options.page_bytes, Vec::new());
         for slot in request.slots {
             let after = after.take();

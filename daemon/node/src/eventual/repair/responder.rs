@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use isochrone_gossip::PeerBytes;
-use isochrone_ident::{Hlc, NodeId, Slot, lock};
+use isochrone_ident::{Hlc, NodeId, Slot};
 use isochrone_replica::{GROUPS, Marks, Roots, SPANS, SlotDigest, Sums};
 use isochrone_store::internal::{CacheCut, PAGE_KEY_BYTES_MAX, ReplicatedCache};
 
@@ -118,8 +118,8 @@ impl AntiEntropy {
     /// delivered, even if this node is not a replica. Writes at or below this node's promised stable time are omitted: they are delivered,
     /// and may have been deleted long ago.
     fn undelivered(&self, scope: &RepairScope, after: Option<(Slot, Bytes)>) -> Result<CompareResponse, ExchangeError> {
-        let promised: Hlc = lock(&self.watermarks.horizon).heard(self.local.id()).stable_through;
-        let promised = if self.local.options.has_planted_bug(Mutation::PullSettled) { Hlc::ZERO } else { promised };
+        let is_planted = [Mutation::PullSettled, Mutation::ForgetStableTime].into_iter().any(|bug| self.local.options.has_planted_bug(bug));
+        let promised = if is_planted { Hlc::ZERO } else { self.watermarks.delivered_through() };
         let all: Vec<u8> = (0..=u8::MAX).collect();
         let (mut items, mut looked_at) = (Vec::new(), 0);
         let mut key_bytes = 0;
