@@ -365,6 +365,8 @@ pub enum Mutation {
     FetchWithoutUses,
     /// E7: after a start, a record that was deleted long ago counts as undelivered.
     ForgetStableTime,
+    /// R2: a former replica merges its old copy of a key with the one that it fetches.
+    KeepOutdatedParts,
 }
 
 impl Mutation {

@@ -85,6 +85,7 @@ pub mod internal {
     pub use crate::object::contents::{REMOTE_BYTES_MIN, lacks_bytes, oldest_write, remote_string, without_bytes, without_contents};
     pub use crate::object::deletion::{delete, deleted_unread, is_removal, reduced_for_delete, sets_deadline};
     pub use crate::object::edit::edit;
+    pub use crate::object::outdated::without_outdated_parts;
     pub use crate::parts::{STRING_PART, add_part, head_of, is_large, memory_bytes, part_count, string_of, visit_parts_not_in};
     pub use crate::typed::expiry::{extend_open_lives, has_several_lives, without_lives};
 }

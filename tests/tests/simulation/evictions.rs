@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::join_all;
 use http::Method;
 use isochrone_command::RedisBackend;
 use isochrone_command::internal::KeyListener;
@@ -383,88 +383,6 @@ fn c9_a_key_that_only_another_region_reads_survives_turnovers_and_a_partition() 
     };
     let bugs = [None, Some(Mutation::KeepUsesLocal), Some(Mutation::SpareNothing)];
     assert_eq!(bugs.map(served), [["value", "value"], ["nil", "nil"], ["value", "nil"]]);
-}
-
-/// Daemon 3 keeps writes that it accepted for its neighbour 0, after the replicas have collected their deletes. Returns whether any of
-/// those keys exists after `event`, without and with the planted bug.
-fn resurrected_by(event: impl AsyncFn(&Scenario) + Copy + 'static) -> [bool; 2] {
-    [None, Some(Mutation::ForgetStableTime)].map(|mutation| {
-        let tune: fn(&mut NodeOptions) = |options| options.sweep.1 = 0;
-        let plan = Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, tune: Some(tune), ..scripted(mutation) };
-        play(&plan, async move |s| {
-            s.settle_with_slots().await;
-            let keys = Vec::from_iter((0..20).map(|key| format!("page{key}")));
-            for key in &keys {
-                s.ask(3, Method::PUT, &format!("/v1/kv/cache/{key}"), &[], "old").await;
-            }
-            pause(1_000).await;
-            assert_eq!(send(&s, 1, CACHE, &format!("DEL {}", keys.join(" "))).await, "20");
-            pause(12_000).await;
-            event(&s).await;
-            pause(12_000).await;
-            send(&s, 3, CACHE, &format!("EXISTS {}", keys.join(" "))).await != "0"
-        })
-    })
-}
-
-#[test]
-fn e7_a_recovery_takes_no_deleted_key_from_a_daemon_that_is_no_replica() {
-    let crash = async |s: &Scenario| drop(join_all([0, 3].map(|daemon| s.restart(daemon, true))).await);
-    assert_eq!(resurrected_by(crash), [false, true]);
-}
-
-/// Daemon 5 is away, so the stable time stays zero after the restarts.
-#[test]
-fn e7_a_new_replica_drops_its_deleted_keys_although_it_and_its_source_have_restarted() {
-    let take_over = async |s: &Scenario| {
-        s.stop(5).await;
-        for daemon in [0, 3] {
-            s.stop(daemon).await;
-            s.restart(daemon, true).await;
-            pause(5_000).await;
-        }
-        let leaving = s.world.shape.nodes[0].node;
-        s.at(0, async move |node, _| node.departure(leaving, DepartureOrder::Begin).await).await.expect("it begins");
-    };
-    assert_eq!(resurrected_by(take_over), [false, true]);
-}
-
-/// Daemon 3 takes over the slots of its neighbour 0. Its disk is slow, so the uses in its replication streams wait behind durable writes.
-#[test]
-fn c9_a_new_replica_whose_streams_lag_keeps_the_hot_keys_that_it_fetches() {
-    let lost = |mutation| {
-        play(&Plan { shape: Some(Shape::of(3, 2, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
-            lock(&s.world.budgets).insert(3, (128 << 10, 1 << 20));
-            s.settle_with_slots().await;
-            let keys = Vec::from_iter((0..60).map(|key| format!("hot{key}")));
-            let read = format!("MGET {}", keys.join(" "));
-            send(&s, 1, CACHE, &format!("MSET {} 1", keys.join(" 1 "))).await;
-            for key in 0..200 {
-                send(&s, 2, CACHE, &read).await;
-                send(&s, 1, CACHE, &format!("SET cold{key} {}", "x".repeat(3_000))).await;
-                pause(50).await;
-            }
-            assert!(!send(&s, 2, CACHE, &read).await.contains("nil"));
-            lock(&s.world.disks)[3].store.slow_syncs(Duration::from_millis(500));
-            let write = async |daemon: usize| {
-                for key in 0..600 {
-                    s.ask(daemon, Method::PUT, &format!("/v1/kv/data/key{key}"), &[], "1").await;
-                    pause(10).await;
-                }
-            };
-            let leave = async {
-                pause(6_000).await;
-                let leaving = s.world.shape.nodes[0].node;
-                s.at(0, async move |node, _| node.departure(leaving, DepartureOrder::Begin).await).await.expect("it begins");
-            };
-            join(join_all([0, 1, 2, 4, 5].map(write)), leave).await;
-            lock(&s.world.disks)[3].store.slow_syncs(Duration::ZERO);
-            pause(10_000).await;
-            send(&s, 2, CACHE, &read).await.matches("nil").count()
-        })
-    };
-    assert_eq!(lost(None), 0);
-    assert_ne!(lost(Some(Mutation::FetchWithoutUses)), 0);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 mod abandoned_locks;
 mod accidents;
 mod cache_engine;
+mod changing_replicas;
 mod contention;
 mod evictions;
 mod fences;

@@ -12,6 +12,7 @@ pub(crate) mod copies;
 pub(crate) mod count;
 pub(crate) mod find;
 pub(crate) mod idle_streams;
+mod leftovers;
 pub(crate) mod list;
 pub(crate) mod list_majority;
 pub(crate) mod log;

@@ -19,16 +19,14 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use isochrone_council::{Command, Role, SlotClass};
 use isochrone_gossip::{Call, PeerBytes, Traffic};
-use isochrone_ident::{Epoch, Hlc, Key, Kind, Namespace, NodeId, Slot, lock};
-use isochrone_replica::Entry;
-use isochrone_replica::internal::string_of;
+use isochrone_ident::{Epoch, Key, Kind, Namespace, NodeId, Slot, lock};
 use isochrone_store::Store;
 
 use crate::cluster::local::LocalNode;
 use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::announcements::is_announced;
-use crate::eventual::merge::RecordToDrop;
+use crate::eventual::leftovers::Leftovers;
 use crate::eventual::merge::StateExchange;
 use crate::eventual::repair::AntiEntropy;
 use crate::wire::error::ExchangeError;
@@ -42,7 +40,7 @@ const CONCURRENT_FETCHES: usize = 4;
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// A position in a slot: the key after which a page begins.
-type SlotCursor = Option<(Namespace, Kind, Key)>;
+pub(super) type SlotCursor = Option<(Namespace, Kind, Key)>;
 
 /// Fetches the slots that this node gains from their current replicas.
 pub(crate) struct SlotFetcher {
@@ -183,6 +181,8 @@ async fn compare_with_majority(context: &SlotFetcher, source: NodeId, epoch: Epo
         let comparison = context.anti_entropy.comparison_with(peer, None, true);
         context.anti_entropy.repair_slots(&comparison, &slots).await.map_err(|reason| reason.at(peer))?;
     }
+    // A crash after the move must not bring the leftovers back.
+    context.store.sync().await?;
     let mut filled = lock(&context.filled);
     let filled = filled.at(epoch);
     for slot in slots {
@@ -238,7 +238,8 @@ async fn commit_pages(
     response: FetchResponse,
 ) -> Result<SlotCursor, ExchangeError> {
     let (mut place, mut full) = (after, 0);
-    let (mut entries, mut to_drop) = (Vec::new(), Vec::new());
+    let mut entries = Vec::new();
+    let mut leftovers = Leftovers::default();
     if response.pages.is_empty() {
         return Err(ExchangeError::Protocol("the response contains no page"));
     }
@@ -246,7 +247,7 @@ async fn commit_pages(
         if slots.get(full) != Some(&page.slot) {
             return Err(ExchangeError::Protocol("the response has a slot's page out of order"));
         }
-        to_drop.extend(stale_local_records(context, &place, &page, response.stable_through)?);
+        context.find_leftovers(&place, &page, response.stable_through, &mut leftovers)?;
         entries.extend(page.entries);
         place = page.next;
         if place.is_some() {
@@ -254,34 +255,13 @@ async fn commit_pages(
         }
         full += 1;
     }
-    if !to_drop.is_empty() {
-        context.store.forget(to_drop).await?;
+    if !leftovers.to_drop.is_empty() {
+        context.store.forget(std::mem::take(&mut leftovers.to_drop)).await?;
     }
     context.states.merge(Some(source), entries).await?;
+    context.drop_outdated_parts(&leftovers, response.stable_through).await?;
     slots.drain(..full);
     Ok(place)
-}
-
-/// Visits this node's records in the range of a page that begins after `after`.
-fn visit_local_records(
-    context: &SlotFetcher,
-    after: &SlotCursor,
-    page: &SlotPage,
-    mut visit: impl FnMut(&Entry),
-) -> Result<(), ExchangeError> {
-    if context.store.slot_totals(page.slot).keys == 0 {
-        return Ok(());
-    }
-    let in_range = |e: &Entry| page.next.as_ref().is_none_or(|(ns, kind, key)| (&e.ns, e.kind, &e.key) <= (ns, *kind, key));
-    let mut place = after.clone();
-    loop {
-        let own = context.store.scan_slot(page.slot, place.as_ref(), context.local.options.page_bytes)?;
-        own.entries.iter().filter(|e| in_range(e)).for_each(&mut visit);
-        match own.next {
-            Some(next) if own.entries.last().is_some_and(in_range) => place = Some(next),
-            _ => return Ok(()),
-        }
-    }
 }
 
 async fn fetch(context: &SlotFetcher, source: NodeId, request: FetchRequest) -> Result<FetchResponse, ExchangeError> {
@@ -289,36 +269,6 @@ async fn fetch(context: &SlotFetcher, source: NodeId, request: FetchRequest) -> 
     let call = Call { service: wire::FETCH, class: Traffic::Bulk, deadline: context.local.options.read_deadline, body, retries: true };
     let bytes = context.local.call_for_states(source, call).await?;
     wire::read(&bytes)
-}
-
-/// Finds records in the page's range that are left over from when this node was last a replica, and that the source has since dropped.
-///
-/// A durable typed state is dropped only once it is spent. It is joined instead of replaced, so it cannot resurrect anything, and this node
-/// may derive its next dot from it (E3). An evictable record gives way to the source's, because the key may have begun again (C2).
-fn stale_local_records(
-    context: &SlotFetcher,
-    after: &SlotCursor,
-    page: &SlotPage,
-    stable_through: Hlc,
-) -> Result<Vec<RecordToDrop>, ExchangeError> {
-    let there: BTreeSet<(&Namespace, Kind, &Key)> = page.entries.iter().map(|e| (&e.ns, e.kind, &e.key)).collect();
-    let (now, skew_ms) = (context.local.now(), context.local.options.clock.ahead_ms_max);
-    let counts =
-        |e: &Entry| e.kind != Kind::Value && e.record.as_typed().is_some_and(|typed| !typed.is_spent(now, skew_ms, stable_through));
-    let view = context.local.view.load();
-    let is_replaced =
-        |e: &Entry| view.is_evictable(&e.ns) && !view.is_full(context.local.id(), &e.ns, page.slot) && string_of(&e.record).is_none();
-    let is_dead =
-        |e: &Entry| e.record.version.hlc <= stable_through && (is_replaced(e) || (!there.contains(&(&e.ns, e.kind, &e.key)) && !counts(e)));
-    let mut to_drop = Vec::new();
-    visit_local_records(context, after, page, |e| {
-        // A new member with a slow clock may have written below the stable time.
-        let is_undelivered = e.record.version.node == context.local.id() && e.record.version.hlc > context.watermarks.delivered_through();
-        if is_dead(e) && !is_undelivered {
-            to_drop.push((page.slot, e.ns.clone(), e.kind, e.key.clone(), e.record.version));
-        }
-    })?;
-    Ok(to_drop)
 }
 
 impl SlotFetcher {

@@ -19,6 +19,7 @@ pub(crate) mod edit;
 mod element;
 mod elements;
 mod eviction;
+pub(crate) mod outdated;
 mod parts;
 
 use std::borrow::Cow;

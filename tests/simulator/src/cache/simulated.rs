@@ -87,7 +87,8 @@ pub fn run(seed: u64, mutation: Option<Mutation>) -> (Report, u64) {
 fn tune(options: &mut NodeOptions, hint_bytes: u64) {
     options.hints.age_max = LOG_AGE;
     options.hints.bytes_max = hint_bytes;
-    options.sweep = (Duration::from_millis(200), 128);
+    // A faster sweep would hide what the records of former replicas do.
+    options.sweep = NodeOptions::default().sweep;
     // More frequent anti-entropy would hide what replication misses.
     options.repair.interval = NodeOptions::default().repair.interval;
 }
