@@ -363,7 +363,7 @@ pub enum Mutation {
     QuorumIgnoresOwnWrite,
     /// C9: a new replica fetches keys without their uses.
     FetchWithoutUses,
-    /// E7: after a start, a record that was deleted long ago counts as undelivered.
+    /// E7: a daemon that restarts forgets which writes were stable.
     ForgetStableTime,
     /// R2: a former replica merges its old copy of a key with the one that it fetches.
     KeepOutdatedParts,

@@ -1,4 +1,4 @@
-//! Daemons that gain slots, or have records of slots that are not theirs (C9, E7, R2).
+//! Daemons that gain slots, or have records of slots that are not theirs (C5, C9, E7, R2).
 
 use std::time::Duration;
 
@@ -66,6 +66,31 @@ fn e7_a_new_replica_drops_its_deleted_keys_although_it_and_its_source_have_resta
         order_departure(s, DepartureOrder::Begin).await;
     };
     assert_eq!(resurrected_by(take_over), [false, true]);
+}
+
+#[test]
+fn c5_a_daemon_that_restarts_in_a_partition_deletes_the_old_members_of_a_set_that_it_cannot_read() {
+    let is_deleted = |mutation| {
+        play(&two_per_region(mutation), async |s| {
+            s.settle_with_slots().await;
+            let tags = Vec::from_iter((0..12).map(|tag| format!("tag{tag}")));
+            for tag in &tags {
+                send(&s, 1, DATA, &format!("SADD {tag} old")).await;
+            }
+            pause(12_000).await;
+            s.stop(3).await;
+            s.cut(0, true);
+            s.restart(0, true).await;
+            pause(15_000).await;
+            for tag in &tags {
+                send(&s, 0, DATA, &format!("DEL {tag}")).await;
+            }
+            s.cut(0, false);
+            pause(15_000).await;
+            send(&s, 1, DATA, &format!("EXISTS {}", tags.join(" "))).await == "0"
+        })
+    };
+    assert_eq!([None, Some(Mutation::ForgetStableTime)].map(is_deleted), [true, false]);
 }
 
 /// Daemon 3 has the slots of its neighbour 0 twice. In between, keys are deleted and begun again, and hashes drop their removed fields.

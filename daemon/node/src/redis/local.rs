@@ -217,7 +217,7 @@ impl RedisPath {
         let now = Hlc::at(self.local.now());
         let horizon = lock(&self.watermarks.horizon);
         received.extend(view.write_receivers(&loaded.spec.name, loaded.slot).map(|node| (node, horizon.heard(node).sent_through.min(now))));
-        loaded.record = Some(deleted_unread(horizon.stable_through(), received));
+        loaded.record = Some(deleted_unread(self.watermarks.highest_stable(), received));
     }
 
     /// The record as far as a delete needs it.
