@@ -262,6 +262,21 @@ proptest! {
         }
     }
 
+        #[test]
+    fn r2_a_replica_that_has_every_settled_write_has_no_outdated_parts(before in history(), after in history()) {
+        let mut replicas = Replicas::new();
+        for (node, step) in &before {
+            replicas.play(*node, step);
+        }
+        replicas.converge();
+        replicas.settled = version(replicas.now_ms, 0).hlc;
+        for (node, step) in &after {
+            replicas.play(*node, step);
+            let [source, own, _] = &replicas.records;
+            prop_assert_eq!(internal::without_outdated_parts(&merge(own, source), Some(source), replicas.settled), None);
+        }
+    }
+
     /// A client sets the TTL only when it creates the key.
     #[test]
     fn c4_no_merge_leaves_a_key_without_the_ttl_that_its_creators_gave_it(history in history()) {
