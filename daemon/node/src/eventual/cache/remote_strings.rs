@@ -186,6 +186,10 @@ impl StateExchange {
         for held in keys.into_iter().filter(|held| held.lacks_bytes && held.version.hlc <= through) {
             let name = (held.ns, Kind::Value, held.key);
             let tag = tag_of(&name);
+            // A former replica's key may have been deleted long ago.
+            if !view.needs_writes(self.local.id(), &name.0, tag.slot()) {
+                continue;
+            }
             for replica in view.write_receivers(&name.0, tag.slot()).filter(|replica| *replica != self.local.id()) {
                 by_replica.entry(replica).or_default().push(tag);
             }
