@@ -39,6 +39,9 @@ const CONCURRENT_FETCHES: usize = 4;
 /// The delay after a failed fetch, and between checks of a move's progress.
 const PAUSE: Duration = Duration::from_millis(200);
 
+/// How often the replica that may have the only copy of a string is asked again before another.
+const FIRST_SOURCE_RETRIES: usize = 10;
+
 /// A position in a slot: the key after which a page begins.
 pub(super) type SlotCursor = Option<(Namespace, Kind, Key)>;
 
@@ -114,6 +117,10 @@ fn batches(context: &SlotFetcher, todo: Vec<Slot>) -> Vec<FetchBatch> {
         if has_remote_strings && let (_, Some(next)) = view.placement.eventual.write_sets(slot) {
             // The replica that leaves may be the only one with the bytes of a string (C8).
             sources.sort_by_key(|source| !context.local.is_reachable(*source) || { next }.any(|replica| replica == *source));
+            // It refuses until it has learned of the move, so it gets several attempts.
+            if let Some(&first) = sources.first() {
+                sources.splice(..0, [first; FIRST_SOURCE_RETRIES]);
+            }
         }
         by_sources.entry(sources).or_default().push(slot);
     }
@@ -139,7 +146,15 @@ async fn fetch_batch(context: &SlotFetcher, epoch: Epoch, mut batch: FetchBatch)
         lock(&context.filled).at(epoch).slots.extend(batch.slots);
         return Ok(());
     }
+    let mut previous = None;
     for source in std::mem::take(&mut batch.sources) {
+        if previous.replace(source) == Some(source) {
+            if !context.local.is_reachable(source) {
+                continue;
+            }
+            tracing::debug!(%failure, "cannot fetch from the preferred replica; retrying");
+            tokio::time::sleep(PAUSE).await;
+        }
         let all: Vec<Slot> = batch.slots.iter().copied().collect();
         let outcome = fetch_from(context, source, epoch, &mut batch.slots).await;
         let full = &all[..all.len() - batch.slots.len()];
