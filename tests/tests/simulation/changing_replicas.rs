@@ -101,8 +101,12 @@ fn r2_a_former_replica_brings_back_no_part_of_a_key_that_is_being_edited() {
         join_all((0..KEYS).map(async |key| send(s, daemon, database, &command.replace('#', &key.to_string())).await)).await
     }
     let are_right = |mutation| {
-        // Only the first three daemons sweep.
-        let tune: fn(&mut NodeOptions) = |options| options.sweep.1 *= usize::from(options.sweep.1 >= 512);
+        // Only the first three daemons sweep. The simulator gives them 512 slots per step, and the others fewer.
+        let tune: fn(&mut NodeOptions) = |options| {
+            if options.sweep.1 < 512 {
+                options.sweep.1 = 0;
+            }
+        };
         let plan = Plan { tune: Some(tune), ..two_per_region(mutation) };
         play(&plan, async |s| {
             s.settle_with_slots().await;

@@ -56,7 +56,8 @@ impl SlotFetcher {
         found: &mut Leftovers,
     ) -> Result<(), ExchangeError> {
         let fetched = BTreeMap::from_iter(page.entries.iter().map(|entry| ((&entry.ns, entry.kind, &entry.key), &entry.record)));
-        let (now, skew_ms) = (self.local.now(), self.local.options.clock.ahead_ms_max);
+        let now = self.local.now();
+        let skew_ms = self.local.options.clock.ahead_ms_max;
         let view = self.local.view.load();
         self.visit_local_records(after, page, |Entry { ns, kind, key, record }| {
             // A new member with a slow clock may have written below the stable time.
@@ -69,8 +70,8 @@ impl SlotFetcher {
             let source = fetched.get(&(ns, *kind, key)).copied();
             let is_joining = !view.is_full(self.local.id(), ns, page.slot);
             let is_replaced = is_joining && view.is_evictable(ns) && string_of(record).is_none();
-            let counts = || *kind != Kind::Value && record.as_typed().is_some_and(|typed| !typed.is_spent(now, skew_ms, stable));
-            if record.version.hlc <= stable && (is_replaced || (source.is_none() && !counts())) {
+            let is_unspent = || *kind != Kind::Value && record.as_typed().is_some_and(|typed| !typed.is_spent(now, skew_ms, stable));
+            if record.version.hlc <= stable && (is_replaced || (source.is_none() && !is_unspent())) {
                 found.to_drop.push((page.slot, ns.clone(), *kind, key.clone(), record.version));
             }
             // The source drops the contents of an expired key, although a region may have extended it (C7).

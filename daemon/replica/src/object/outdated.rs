@@ -1,4 +1,4 @@
-//! A former replica's copy of a key lacks the removals since, which the replicas may have dropped (R2). Merging it would undo them.
+//! A former replica's copy of a key lacks later removals, which the replicas may have dropped (R2). Merging it would undo them.
 
 use isochrone_ident::Hlc;
 

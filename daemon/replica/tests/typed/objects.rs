@@ -262,7 +262,7 @@ proptest! {
         }
     }
 
-        #[test]
+    #[test]
     fn r2_a_replica_that_has_every_settled_write_has_no_outdated_parts(before in history(), after in history()) {
         let mut replicas = Replicas::new();
         for (node, step) in &before {

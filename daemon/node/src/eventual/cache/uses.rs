@@ -199,7 +199,8 @@ impl StateExchange {
 
     pub(super) fn serve_uses(&self, requested: &[Slot]) -> SlotUses {
         let mut reports = UseReports::new();
-        let (mut slots, mut tags) = (0, 0);
+        let mut slots = 0;
+        let mut tags = 0;
         while slots < requested.len() && tags < TAGS_PER_MESSAGE {
             for (report, tag) in self.store.used_keys(requested[slots]) {
                 reports.entry(report).or_default().push(tag);
