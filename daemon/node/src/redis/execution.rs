@@ -125,10 +125,12 @@ impl RedisPath {
         batches: &[&RedisBatch],
         shape: BatchShape,
         role: Role,
+        strong_read: StrongRead,
         deadline: Instant,
     ) -> (usize, Result<Executed, Refusal>) {
         let view = self.local.view.load_full();
         let mut execution = Execution::new(self, &view, batches, shape, role, deadline);
+        execution.strong_read = strong_read;
         let result = execution.run().await;
         (1 + execution.followers.len(), result)
     }
@@ -196,7 +198,7 @@ impl<'a> Execution<'a> {
             strong_guards: Vec::new(),
             home_locks: HomeLocks::new(path),
             locks_all_slots: false,
-            strong_read: if batches.len() > 1 { StrongRead::MayGuess } else { StrongRead::Quorum },
+            strong_read: StrongRead::Quorum,
             fixed_now_ms: None,
             deadline,
         }

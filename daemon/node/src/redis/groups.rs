@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::RedisPath;
-use super::execution::{Executed, Role};
+use super::execution::{Executed, Role, StrongRead};
 use super::router::{KeyPlace, KeyRouter};
 use super::shape::BatchShape;
 
@@ -122,7 +122,7 @@ impl RedisPath {
         {
             return result;
         }
-        self.execute_together(&[batch], shape, role, deadline).await.1
+        self.execute_together(&[batch], shape, role, StrongRead::Quorum, deadline).await.1
     }
 
     /// `None` if the batch runs alone: it may need other keys, or it does not take turns.
@@ -171,7 +171,10 @@ impl RedisPath {
         let role = group.iter().map(|(_, queued)| queued.role).max().unwrap_or(Role::Coordinator);
         let batches: Vec<_> = group.iter().map(|(_, queued)| &queued.batch).collect();
         let shape = BatchShape::of(batches.iter().flat_map(|batch| &batch.commands), &[]);
-        let (count, mut result) = self.execute_together(&batches, shape, role, deadline).await;
+        // The first of a wave of contenders runs alone. Its read would delay all the others by a round trip.
+        let is_busy = batches.len() > 1 || role != Role::FirstTry;
+        let strong_read = if is_busy { StrongRead::MayGuess } else { StrongRead::Quorum };
+        let (count, mut result) = self.execute_together(&batches, shape, role, strong_read, deadline).await;
         // After a conflict all of them move to the key's owner. Otherwise those that did not run keep their places.
         if !(role == Role::FirstTry && matches!(result, Ok(Executed::Declined))) {
             lock(&queue.waiting).extend(group.drain(count..));
