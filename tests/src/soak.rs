@@ -24,7 +24,7 @@ const BUDGETS: [u64; REGIONS] = [2 << 20, 2 << 20, 3 << 20];
 const NAMES: [&str; REGIONS] = ["us-east", "eu-west", "ap-northeast"];
 const SCALE: Scale = Scale {
     regions: REGIONS,
-    budget: BUDGETS[0],
+    budgets: [BUDGETS[0], BUDGETS[1], BUDGETS[2], 0],
     is_within_bounds: true,
     page_bytes: 16_000,
     replicates_values: true,

@@ -41,10 +41,15 @@ impl History {
         if write.serial.is_some() || !key.starts_with("page") {
             self.model.push_back((key.to_owned(), KEY_BYTES + bytes as u64));
         }
-        while self.model.iter().map(|(_, bytes)| bytes).sum::<u64>() > self.model_bytes_max {
+        self.make_space(0);
+        self.writes.entry(key.to_owned()).or_default().push(write);
+    }
+
+    /// Evicts from the model until `free_bytes` of it are unused.
+    pub(super) fn make_space(&mut self, free_bytes: u64) {
+        while self.model.iter().map(|(_, bytes)| bytes).sum::<u64>() > self.model_bytes_max.saturating_sub(free_bytes) {
             self.model.pop_front();
         }
-        self.writes.entry(key.to_owned()).or_default().push(write);
     }
 
     /// Records a use that does not create the key.

@@ -69,8 +69,8 @@ pub enum Links {
 pub struct Scale {
     /// The number of regions. Daemon `n` is in region `n % regions`.
     pub regions: usize,
-    /// The smallest evictable budget of a daemon.
-    pub budget: u64,
+    /// The evictable budget of a daemon in each region.
+    pub budgets: [u64; 4],
     /// Whether the daemons keep all records for an absent member, so that its return costs no hot keys.
     pub is_within_bounds: bool,
     /// The size of a cached page.
@@ -84,6 +84,11 @@ pub struct Scale {
 }
 
 impl Scale {
+    /// Replicas evict together, so the smallest region decides how much is cached.
+    fn cache_bytes(&self) -> u64 {
+        2 * self.budgets[..self.regions].iter().min().expect("there is a region")
+    }
+
     /// The number of daemons.
     #[must_use]
     pub const fn daemons(&self) -> usize {

@@ -81,7 +81,7 @@ impl<'a, D: Deployment> Applications<'a, D> {
             deployment,
             scale,
             report: RefCell::default(),
-            history: RefCell::new(History::new(2 * scale.budget - hot_keys::bytes(scale.regions))),
+            history: RefCell::new(History::new(scale.cache_bytes() - hot_keys::bytes(scale.regions))),
             regions: RefCell::default(),
             tagged: RefCell::default(),
             is_up: vec![Cell::new(true); scale.daemons()],

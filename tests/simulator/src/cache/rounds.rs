@@ -18,7 +18,7 @@ use crate::redis::{CACHE, DATA};
 const CLIENTS_PER_REGION: usize = 6;
 const CATCH_UP_MAX: Duration = Duration::from_secs(90);
 const POLL: Duration = Duration::from_millis(200);
-/// The model holds only pages, hashes and maps, and keeps its size while a region has one daemon.
+/// The model holds only pages, hashes and maps.
 const MODEL_PERCENT_MIN: u64 = 60;
 
 /// All faults.
@@ -60,6 +60,11 @@ impl<D: Deployment> Applications<'_, D> {
             sleep(Duration::from_millis(500 + self.below(1000) as u64)).await;
             tracing::info!(now = ?self.now(), ?fault, daemon, "begins");
             self.inject(fault, daemon).await;
+            if matches!(fault, Move | Replacement) {
+                // Until now, one daemon has held all of its region's keys.
+                let shortfall = self.scale.cache_bytes().saturating_sub(self.scale.budgets[daemon % regions]);
+                self.history.borrow_mut().make_space(shortfall);
+            }
             tracing::info!(now = ?self.now(), ?fault, daemon, "ends");
             sleep(Duration::from_millis(self.below(1000) as u64)).await;
             is_over.set(true);

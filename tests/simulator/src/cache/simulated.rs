@@ -54,7 +54,7 @@ pub fn run(seed: u64, mutation: Option<Mutation>) -> (Report, u64) {
             scenario.settle_with_slots().await;
             let scale = Scale {
                 regions,
-                budget,
+                budgets,
                 is_within_bounds,
                 page_bytes: 1000 * page_kb,
                 replicates_values,
