@@ -61,7 +61,7 @@ impl<D: Deployment> Applications<'_, D> {
             tracing::info!(now = ?self.now(), ?fault, daemon, "begins");
             self.inject(fault, daemon).await;
             if matches!(fault, Move | Replacement) {
-                // Until now, one daemon has held all of its region's keys.
+                // During these faults, one daemon holds all of its region's keys.
                 let shortfall = self.scale.cache_bytes().saturating_sub(self.scale.budgets[daemon % regions]);
                 self.history.borrow_mut().make_space(shortfall);
             }
