@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 
 use futures_util::future::BoxFuture;
-use isochrone_command::internal::{KeyCounts, KeyListener, KeyStatistics, MemoryBudget, RefusedCommands};
+use isochrone_command::internal::{KeyCounts, KeyListener, KeyStatistics, LockPatterns, MemoryBudget, RefusedCommands};
 use isochrone_command::{
     Backend, FastRead, Level, ListCommand, ListPage, LockAcquire, LockHeld, LockRead, LockRelease, LockRenew, LockState, NamespaceView,
     ReadCommand, Receipt, Refusal, SagaBegin, SagaList, SagaLookup, SagaPage, SagaResponse, Served, TransactionCommand, TransactionDone,
@@ -178,7 +178,7 @@ impl isochrone_command::RedisBackend for Node {
                 budget.charge(&replies[last..]);
                 batch.commands.drain(..replies.len() - last);
                 last = replies.len();
-                let error = match budget.exceeded() {
+                let error = match budget.error() {
                     _ if batch.commands.is_empty() => return Ok(Some(replies)),
                     Some(error) => error,
                     None => match self.run_some(batch.clone()).await {
@@ -186,10 +186,10 @@ impl isochrone_command::RedisBackend for Node {
                             replies.extend(more.unwrap_or_default());
                             continue;
                         }
-                        Err(refusal) => refusal.to_redis_reply(),
+                        Err(refusal) => refusal.to_redis_error(),
                     },
                 };
-                replies.extend(std::iter::repeat_n(error, batch.commands.len()));
+                replies.extend(self.components.redis.refuse(&batch.commands, &error));
             }
         })
     }
@@ -232,6 +232,14 @@ impl isochrone_command::RedisBackend for Node {
 
     fn client_memory(&self) -> Arc<MemoryBudget> {
         Arc::clone(&self.components.redis.state.memory)
+    }
+
+    fn now_ms(&self) -> i64 {
+        self.components.redis.now_ms()
+    }
+
+    fn lock_patterns(&self) -> Vec<LockPatterns> {
+        self.components.redis.lock_patterns()
     }
 
     fn refused_commands(&self) -> Arc<RefusedCommands> {

@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::commands::Command;
 use crate::effect::{Effect, Undo};
-use crate::failure::{Failure, Result, WRONG_TYPE, error, excerpt};
+use crate::failure::{Failure, Result, WRONG_TYPE, excerpt};
 use crate::keyspace::{Keyspace, NotLoaded};
 use crate::limits::Limits;
 use crate::reply::Reply;
@@ -17,6 +18,8 @@ use crate::value::{Entry, Hash, List, Set, SortedSet, Value};
 /// What recording an effect or a message costs besides its payload.
 const RECORD_OVERHEAD_BYTES: usize = 128;
 const CHANNEL_BYTES_MAX: usize = 1024;
+/// A longer value is not the name of a lock's holder.
+const CLAIM_BYTES_MAX: usize = 256;
 
 /// What a committed batch did, in order.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -49,6 +52,10 @@ pub struct BatchProgress {
     recorded_bytes: usize,
     reply_bytes: usize,
     pub(crate) can_suspend: bool,
+    /// Whether the running command writes only what does not exist yet.
+    pub(crate) is_only_if_missing: bool,
+    /// The hash of the key that the running script has read last.
+    tested_key: Option<u64>,
     /// The script that waits, and where it began.
     pub(crate) script: Option<Box<RunningScript>>,
     script_start: Savepoint,
@@ -132,7 +139,10 @@ impl<'a> Batch<'a> {
         }
         let (start, result) = match self.progress.script.take() {
             Some(script) => (self.progress.script_start, self.interpreter.resume(self, *script)),
-            None => (self.savepoint(), command.run(self, arguments)),
+            None => {
+                self.progress.tested_key = None;
+                (self.savepoint(), command.run(self, arguments))
+            }
         };
         let failure = match result.and_then(|reply| self.charge_reply(reply)) {
             Ok(reply) => return Ok(reply),
@@ -145,7 +155,11 @@ impl<'a> Batch<'a> {
         }
         match failure {
             Failure::Error(message) => Ok(Reply::error(&message)),
-            Failure::Fatal(message) => Ok(Reply::error(&message)),
+            Failure::Limit(limit) => Ok(Reply::error(&self.exceed(command, &limit))),
+            Failure::Fatal(message) => {
+                self.keyspace.report_refusal(command.name(), &message);
+                Ok(Reply::error(&message))
+            }
             Failure::NotLoaded => Err(NotLoaded),
         }
     }
@@ -166,9 +180,25 @@ impl<'a> Batch<'a> {
         std::mem::take(&mut self.progress.outcome)
     }
 
+    /// Runs a command for a script.
     pub(crate) fn run_command(&mut self, command: &Command, arguments: &[&[u8]]) -> Result<Reply> {
+        if !command.may_write()
+            && let Some(key) = command.keys(arguments).next()
+        {
+            self.progress.tested_key = Some(xxh3_64(key));
+        }
         let start = self.savepoint();
-        command.run(self, arguments).inspect_err(|_| self.roll_back(start))
+        match command.run(self, arguments).inspect_err(|_| self.roll_back(start)) {
+            Err(Failure::Limit(limit)) => Err(self.exceed(command, &limit).into()),
+            result => result,
+        }
+    }
+
+    /// Reports that a command has exceeded a limit, and returns its error (R11).
+    fn exceed(&self, command: &Command, limit: &str) -> String {
+        let message = format!("LIMIT {limit}");
+        self.keyspace.report_refusal(command.name(), &message);
+        message
     }
 
     fn savepoint(&self) -> Savepoint {
@@ -185,7 +215,7 @@ impl<'a> Batch<'a> {
     /// Fails unless the key may hold a list.
     pub(crate) fn require_strong(&mut self, command: &'static str, key: &[u8]) -> Result<()> {
         match self.keyspace.list_refusal(key) {
-            Some(reason) => Err(self.refuse(command, format!("ERR unsupported command '{command}' on '{}': {reason}", excerpt(key)))),
+            Some(reason) => Err(self.refuse(command, format!("LIMIT unsupported command '{command}' on '{}': {reason}", excerpt(key)))),
             None => Ok(()),
         }
     }
@@ -203,9 +233,9 @@ impl<'a> Batch<'a> {
 
     fn check_key(&self, key: &[u8]) -> Result<()> {
         if key.len() > self.limits.key_bytes {
-            return Err(format!("ERR key of {} bytes exceeds the limit of {} bytes", key.len(), self.limits.key_bytes).into());
+            return Err(Failure::Limit(format!("key of {} bytes exceeds the limit of {} bytes", key.len(), self.limits.key_bytes)));
         } else if key.is_empty() && !self.limits.allows_empty_key {
-            return Err(error("ERR a key must not be empty"));
+            return Err(Failure::Limit("a key must not be empty".to_owned()));
         }
         Ok(())
     }
@@ -277,21 +307,31 @@ impl<'a> Batch<'a> {
 
     /// Applies `effect`. Before an effect on an element, the command must have checked the key's type.
     pub(crate) fn write(&mut self, key: &[u8], effect: Effect) -> Result<()> {
-        let is_redundant = self.get(key)?.is_some_and(|entry| effect.is_redundant(&entry.value));
+        let before = self.get(key)?;
+        let was_missing = before.is_none();
+        let is_redundant = before.is_some_and(|entry| effect.is_redundant(&entry.value));
         if is_redundant && self.keyspace.is_strong(key) {
             return Ok(());
+        }
+        let is_conditional = self.progress.is_only_if_missing || self.progress.tested_key.is_some_and(|tested| tested == xxh3_64(key));
+        if was_missing && is_conditional && effect.payload_bytes() <= CLAIM_BYTES_MAX {
+            self.keyspace.report_claim(key);
         }
         let can_grow = effect.can_grow();
         self.record(key, effect)?;
         match self.keyspace.entry(key)? {
             Some(entry) if can_grow && entry.value.element_count() > self.limits.members => {
-                Err(format!("ERR collection exceeds the limit of {} elements", self.limits.members).into())
+                Err(Failure::Limit(format!("collection exceeds the limit of {} elements", self.limits.members)))
             }
             Some(entry) if can_grow => {
                 let bytes = entry.value.payload_bytes();
                 self.check_value_bytes(bytes)
             }
-            _ => Ok(()),
+            Some(_) => Ok(()),
+            None => {
+                self.keyspace.report_removal(key);
+                Ok(())
+            }
         }
     }
 
@@ -315,6 +355,9 @@ impl<'a> Batch<'a> {
         // Recorded even if the key is missing here, because an older write may still be on its way from another region.
         self.progress.undo.push(Effect::Delete.apply(slot));
         self.progress.outcome.effects.push((Bytes::copy_from_slice(key), Effect::Delete));
+        if existed {
+            self.keyspace.report_removal(key);
+        }
         Ok(existed)
     }
 
@@ -322,7 +365,7 @@ impl<'a> Batch<'a> {
         // Every daemon matches the channel against every subscribed pattern.
         let bytes_max = self.limits.key_bytes.min(CHANNEL_BYTES_MAX);
         if channel.len() > bytes_max {
-            return Err(format!("ERR a channel may have at most {bytes_max} bytes").into());
+            return Err(Failure::Limit(format!("a channel may have at most {bytes_max} bytes")));
         }
         self.charge(channel.len() + message.len())?;
         self.progress.outcome.messages.push((Bytes::copy_from_slice(channel), Bytes::copy_from_slice(message)));
@@ -331,7 +374,7 @@ impl<'a> Batch<'a> {
 
     pub(crate) fn check_value_bytes(&self, bytes: usize) -> Result<()> {
         if bytes > self.limits.value_bytes {
-            return Err(format!("ERR value exceeds the maximum allowed size of {} bytes", self.limits.value_bytes).into());
+            return Err(Failure::Limit(format!("value exceeds the maximum allowed size of {} bytes", self.limits.value_bytes)));
         }
         Ok(())
     }
@@ -351,7 +394,10 @@ impl<'a> Batch<'a> {
     fn charge_reply(&mut self, reply: Reply) -> Result<Reply> {
         let bytes = self.progress.reply_bytes + reply.encoded_bytes_max();
         if bytes > self.limits.reply_bytes {
-            return Err(format!("ERR the replies of a command or transaction may have at most {} bytes", self.limits.reply_bytes).into());
+            return Err(Failure::Limit(format!(
+                "the replies of a command or transaction may have at most {} bytes",
+                self.limits.reply_bytes
+            )));
         }
         self.progress.reply_bytes = bytes;
         Ok(reply)
@@ -361,7 +407,7 @@ impl<'a> Batch<'a> {
         self.progress.recorded_bytes += bytes + RECORD_OVERHEAD_BYTES;
         if self.progress.recorded_bytes > self.limits.batch_bytes {
             let limit = self.limits.batch_bytes;
-            return Err(Failure::Fatal(format!("ERR a command, transaction or script may write at most {limit} bytes")));
+            return Err(Failure::Fatal(format!("LIMIT a command, transaction or script may write at most {limit} bytes")));
         }
         Ok(())
     }

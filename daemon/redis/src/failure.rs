@@ -11,7 +11,9 @@ pub(crate) type Result<T> = std::result::Result<T, Failure>;
 pub(crate) enum Failure {
     /// An error reply, with its prefix. A script can catch it.
     Error(Cow<'static, str>),
-    /// An error reply that a script cannot catch, such as for an exhausted budget.
+    /// A limit that Redis does not have, without its prefix. A script can catch it.
+    Limit(String),
+    /// A refusal that a script cannot catch, such as for an exhausted budget, with its prefix.
     Fatal(String),
     NotLoaded,
 }

@@ -1,6 +1,6 @@
 //! The patterns of `KEYS` and `SCAN`.
 
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 
 const PATTERN_BYTES_MAX: usize = 2048;
 const STEPS_MAX: usize = 1 << 30;
@@ -8,7 +8,7 @@ const STEPS_MAX: usize = 1 << 30;
 /// Refuses a pattern that is so long that matching could take a long time.
 pub(crate) fn checked(pattern: &[u8]) -> Result<&[u8]> {
     if pattern.len() > PATTERN_BYTES_MAX {
-        return Err(format!("ERR pattern exceeds the limit of {PATTERN_BYTES_MAX} bytes").into());
+        return Err(Failure::Limit(format!("pattern exceeds the limit of {PATTERN_BYTES_MAX} bytes")));
     }
     Ok(pattern)
 }
@@ -17,7 +17,7 @@ pub(crate) fn checked(pattern: &[u8]) -> Result<&[u8]> {
 pub(crate) fn check_cost(pattern: &[u8], text_bytes: usize) -> Result<()> {
     let repeated_bytes = pattern.iter().skip_while(|byte| **byte != b'*').count();
     if repeated_bytes.saturating_mul(text_bytes) > STEPS_MAX {
-        return Err(format!("ERR pattern is too long to match against {text_bytes} bytes; shorten it, or lower COUNT").into());
+        return Err(Failure::Limit(format!("pattern is too long to match against {text_bytes} bytes; shorten it, or lower COUNT")));
     }
     Ok(())
 }

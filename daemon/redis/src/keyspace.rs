@@ -53,6 +53,18 @@ pub trait Keyspace {
     #[doc(hidden)]
     fn report_unsupported(&self, _command: &'static str, _error: &str) {}
 
+    /// Called when a command fails because of a limit that Redis does not have.
+    #[doc(hidden)]
+    fn report_refusal(&self, _command: &'static str, _error: &str) {}
+
+    /// Called when a small value creates a key on condition that it was missing. That is how a lock is acquired.
+    #[doc(hidden)]
+    fn report_claim(&self, _key: &[u8]) {}
+
+    /// Called when a command removes a key that exists.
+    #[doc(hidden)]
+    fn report_removal(&self, _key: &[u8]) {}
+
     /// Called when a script calls a name that Redis 7.0 does not have either.
     #[doc(hidden)]
     fn report_unknown(&self, _name: &[u8]) {}

@@ -19,6 +19,7 @@ mod keyspace;
 mod limits;
 mod number;
 mod reply;
+mod reply_decoder;
 mod request;
 mod script;
 mod value;
@@ -39,6 +40,9 @@ pub use value::{Entry, Hash, List, Set, SortedSet, Value, ValueType};
 #[doc(hidden)]
 pub mod internal {
     pub use crate::batch::BatchProgress;
+    pub use crate::commands::properties::Property;
+    pub use crate::commands::server_table::{SERVER_COMMANDS, ServerCommand, ServerVerb};
     pub use crate::commands::unsupported::{UNSUPPORTED_COMMANDS, unsupported_command};
     pub use crate::glob::literal_prefix;
+    pub use crate::reply_decoder::decode_reply;
 }

@@ -7,6 +7,9 @@ use crate::number::parse_integer;
 
 const INLINE_BYTES_MAX: usize = 64 * 1024;
 const ARGUMENTS_MAX: i64 = 1024 * 1024;
+/// Redis' own limits on the length of an argument, and on their number.
+const REDIS_BULK_BYTES_MAX: i64 = 512 << 20;
+const REDIS_ARGUMENTS_MAX: i64 = i32::MAX as i64;
 /// A marker, a 64-bit integer and CRLF.
 const HEADER_BYTES_MAX: usize = 23;
 
@@ -55,9 +58,16 @@ pub struct RequestParser {
     ranges: Vec<Range<usize>>,
     /// The unquoted arguments of an inline command.
     unquoted: Vec<u8>,
+    is_over_limit: bool,
 }
 
 impl RequestParser {
+    /// After an error: whether Redis would have accepted a request of this size.
+    #[doc(hidden)]
+    pub fn is_over_limit(&self) -> bool {
+        self.is_over_limit
+    }
+
     /// Parses the request at the start of `buffer`. After `None`, call it again with the same bytes and more.
     pub fn parse<'a>(&'a mut self, buffer: &'a [u8], limits: &Limits) -> Result<Option<Request<'a>>, ProtocolError> {
         let is_array = buffer.first() == Some(&b'*');
@@ -76,6 +86,7 @@ impl RequestParser {
         if self.argument_count.is_none() {
             let Some((count, header_bytes)) = parse_header(buffer, ProtocolError::ArrayLength)? else { return Ok(false) };
             if count > ARGUMENTS_MAX {
+                self.is_over_limit = count <= REDIS_ARGUMENTS_MAX;
                 return Err(ProtocolError::ArrayLength);
             }
             (self.argument_count, self.position) = (Some(count.max(0) as usize), header_bytes);
@@ -88,7 +99,10 @@ impl RequestParser {
             let Some((length, header_bytes)) = parse_header(rest, ProtocolError::BulkLength)? else { return Ok(false) };
             let start = self.position + header_bytes;
             let end = usize::try_from(length).ok().and_then(|length| start.checked_add(length));
-            let end = end.filter(|end| *end <= request_bytes_max.saturating_sub(2)).ok_or(ProtocolError::BulkLength)?;
+            let Some(end) = end.filter(|end| *end <= request_bytes_max.saturating_sub(2)) else {
+                self.is_over_limit = (0..=REDIS_BULK_BYTES_MAX).contains(&length);
+                return Err(ProtocolError::BulkLength);
+            };
             match buffer.get(end..end + 2) {
                 None => return Ok(false),
                 Some(b"\r\n") => self.ranges.push(start..end),

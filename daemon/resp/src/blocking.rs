@@ -12,7 +12,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::catalog::Resolved;
 use crate::key_feed::KeyFeed;
-use crate::session::{Client, owned, refused};
+use crate::session::{Client, owned};
 
 /// A blocked command also runs at this interval, in case a hint was lost.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -119,7 +119,7 @@ impl Client {
         let database = Arc::clone(self.selected_database()?);
         let keys: Result<Vec<Key>, _> = command.keys(arguments).map(Key::long).collect();
         for key in keys.map_err(|error| Reply::error(&format!("ERR {error}")))? {
-            let feed = self.feed(database.namespace_of(key.as_bytes())).await.map_err(|refusal| refused(&refusal))?;
+            let feed = self.feed(database.namespace_of(key.as_bytes())).await.map_err(|refusal| self.refuse(&refusal))?;
             feed.add_waiter(&key, &blocked.waiter);
             blocked.keys.push((feed, key));
         }

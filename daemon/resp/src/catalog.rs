@@ -1,78 +1,11 @@
-//! The commands that the listener runs itself, and those of Redis that are not supported.
+//! Finds a command in the tables of data commands, server commands and unsupported commands.
 
 use std::fmt::Write;
 
 use isochrone_command::internal::RefusedCommands;
-use isochrone_redis::internal::{UNSUPPORTED_COMMANDS, unsupported_command};
+pub(crate) use isochrone_redis::internal::{Property, SERVER_COMMANDS, ServerVerb};
+use isochrone_redis::internal::{ServerCommand, UNSUPPORTED_COMMANDS, unsupported_command};
 use isochrone_redis::{Command, Reply};
-
-/// A command that concerns the connection or the server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ServerVerb {
-    Auth,
-    Client,
-    Command,
-    Config,
-    Discard,
-    Exec,
-    FlushAll,
-    FlushDb,
-    Hello,
-    Info,
-    Latency,
-    Multi,
-    PatternSubscribe,
-    PubSub,
-    PatternUnsubscribe,
-    Quit,
-    Reset,
-    Select,
-    SlowLog,
-    Subscribe,
-    Unsubscribe,
-    Unwatch,
-    Wait,
-    Watch,
-}
-
-#[derive(Debug)]
-pub(crate) struct ServerCommand {
-    pub(crate) name: &'static str,
-    /// The number of arguments, including the name. Negative for a minimum.
-    pub(crate) arity: i64,
-    pub(crate) verb: ServerVerb,
-}
-
-const fn server(name: &'static str, arity: i64, verb: ServerVerb) -> ServerCommand {
-    ServerCommand { name, arity, verb }
-}
-
-pub(crate) static SERVER_COMMANDS: &[ServerCommand] = &[
-    server("auth", -2, ServerVerb::Auth),
-    server("client", -2, ServerVerb::Client),
-    server("command", -1, ServerVerb::Command),
-    server("config", -2, ServerVerb::Config),
-    server("discard", 1, ServerVerb::Discard),
-    server("exec", 1, ServerVerb::Exec),
-    server("flushall", -1, ServerVerb::FlushAll),
-    server("flushdb", -1, ServerVerb::FlushDb),
-    server("hello", -1, ServerVerb::Hello),
-    server("info", -1, ServerVerb::Info),
-    server("latency", -2, ServerVerb::Latency),
-    server("multi", 1, ServerVerb::Multi),
-    server("psubscribe", -2, ServerVerb::PatternSubscribe),
-    server("pubsub", -2, ServerVerb::PubSub),
-    server("punsubscribe", -1, ServerVerb::PatternUnsubscribe),
-    server("quit", -1, ServerVerb::Quit),
-    server("reset", 1, ServerVerb::Reset),
-    server("select", 2, ServerVerb::Select),
-    server("slowlog", -2, ServerVerb::SlowLog),
-    server("subscribe", -2, ServerVerb::Subscribe),
-    server("unsubscribe", -1, ServerVerb::Unsubscribe),
-    server("unwatch", 1, ServerVerb::Unwatch),
-    server("wait", 3, ServerVerb::Wait),
-    server("watch", -2, ServerVerb::Watch),
-];
 
 /// How supported commands differ from Redis, beyond what the manual says of all commands.
 const NOTES: &[(&str, &str)] = &[
@@ -114,6 +47,13 @@ impl Resolved {
         if let Self::Server(command) = self { Some(command.verb) } else { None }
     }
 
+    pub(crate) const fn has(self, property: Property) -> bool {
+        match self {
+            Self::Data(command) => command.has(property),
+            Self::Server(command) => command.has(property),
+        }
+    }
+
     /// Its position among all commands.
     pub(crate) fn index(self) -> usize {
         match self {
@@ -135,11 +75,10 @@ pub(crate) fn wrong_arity(name: &str) -> Reply {
 
 /// The command that `arguments` calls, or the error for an unknown name or a wrong number of arguments.
 pub(crate) fn resolve(arguments: &[&[u8]]) -> Result<Resolved, Reply> {
-    let is_named = |name: &str| arguments[0].eq_ignore_ascii_case(name.as_bytes());
     if let Some(command) = Command::named(arguments[0]) {
         return if command.accepts(arguments.len()) { Ok(Resolved::Data(command)) } else { Err(wrong_arity(command.name())) };
     }
-    if let Some(command) = SERVER_COMMANDS.iter().find(|command| is_named(command.name)) {
+    if let Some(command) = ServerCommand::named(arguments[0]) {
         let (count, arity) = (arguments.len() as i64, command.arity);
         return if count == arity || (arity < 0 && count >= -arity) {
             Ok(Resolved::Server(command))
@@ -155,8 +94,7 @@ pub(crate) fn resolve(arguments: &[&[u8]]) -> Result<Resolved, Reply> {
 
 /// Records a rejected call, if Isochrone lacks its command.
 pub(crate) fn report_if_missing(name: &[u8], refused: &RefusedCommands) {
-    let is_known =
-        Command::named(name).is_some() || SERVER_COMMANDS.iter().any(|command| name.eq_ignore_ascii_case(command.name.as_bytes()));
+    let is_known = Command::named(name).is_some() || ServerCommand::named(name).is_some();
     match unsupported_command(name) {
         _ if is_known => {}
         Some((name, error)) => refused.unsupported(name, &error),
@@ -180,7 +118,8 @@ pub fn command_reference() -> String {
         let note = note.unwrap_or(if is_for_strong_keys { "only on [strong keys](redis.md#lists)" } else { "" });
         let _ = writeln!(text, "| `{}` | {kind} | {note} |", command.name().to_uppercase());
     }
-    text += "\n## Not supported\n\nThese fail with `ERR unsupported command`, and are counted by name in `isochrone_redis_unsupported_total`.\n\n";
+    text += "\n## Not supported\n\nThese fail with `LIMIT unsupported command`, and are counted by name in `isochrone_redis_unsupported_total`.\n";
+    text += "Those for clusters, replication and administration have the prefix `ERR`, because clients probe for them.\n\n";
     text += "| family | commands |\n|---|---|\n";
     for (family, names) in UNSUPPORTED_COMMANDS {
         let _ = writeln!(text, "| {family} | `{}` |", names.to_uppercase().replace(' ', "`, `"));

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use isochrone_command::{RedisBackend, RedisDatabase};
 use isochrone_ident::{CACHE, Namespace, cache_databases};
-use isochrone_redis::{Command, Reply};
+use isochrone_redis::Reply;
 
 use crate::server_commands::integer;
-use crate::session::{Client, counted};
+use crate::session::Client;
 
 pub(crate) type Databases = Arc<[Arc<RedisDatabase>]>;
 
@@ -48,11 +48,6 @@ impl DefaultDatabases {
     }
 }
 
-/// Whether the command works on a connection that has no database.
-pub(crate) fn needs_no_database(command: &Command) -> bool {
-    matches!(command.name(), "ping" | "echo" | "time")
-}
-
 impl Client {
     pub(crate) fn select(&mut self, number: &[u8]) -> Result<Reply, Reply> {
         self.fail_select();
@@ -77,11 +72,11 @@ impl Client {
     /// The error has a prefix of its own, because phpredis turns `ERR` into `false` and raises the others.
     pub(crate) fn selected_database(&self) -> Result<&Arc<RedisDatabase>, Reply> {
         self.database.as_ref().ok_or_else(|| {
-            counted(Reply::error(&if self.has_failed_select {
+            self.refuse_with(&if self.has_failed_select {
                 "NODB the last SELECT failed, so this connection has no database: select one that exists".to_owned()
             } else {
                 format!("NODB the selected database does not exist: {}", self.remedy(self.selected.into()))
-            }))
+            })
         })
     }
 

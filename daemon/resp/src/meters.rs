@@ -17,7 +17,7 @@ pub fn describe() {
     describe_counter!("isochrone_redis_unsupported_total", "Redis commands that are not supported, by name, or `unknown`");
     describe_counter!(
         "isochrone_redis_refusals_total",
-        "Redis commands that failed for lack of rights, a quorum or capacity, by error prefix"
+        "Redis commands that failed at a limit or for lack of rights, a quorum or capacity, by error prefix"
     );
     describe_counter!("isochrone_redis_disconnects_total", "Redis connections that the daemon closed, by reason");
     describe_counter!("isochrone_redis_notification_gaps_total", "Times that keyspace notifications were lost");
@@ -96,10 +96,6 @@ impl ListenerMeters {
 
 pub(crate) fn count_notification_gap() {
     counter!("isochrone_redis_notification_gaps_total").increment(1);
-}
-
-pub(crate) fn count_refusal(prefix: &str) {
-    counter!("isochrone_redis_refusals_total", "prefix" => prefix.to_owned()).increment(1);
 }
 
 pub(crate) fn count_disconnect(reason: &'static str) {

@@ -10,7 +10,7 @@ use isochrone_redis::Reply;
 use tokio::task::JoinSet;
 
 use crate::meters::count_notification_gap;
-use crate::session::{Client, refused};
+use crate::session::Client;
 
 /// What `notify-keyspace-events` would be in Redis. A watch does not know the command, so every write is reported as `set`.
 pub(crate) const EVENT_FLAGS: &str = "g$xeKE";
@@ -83,7 +83,7 @@ impl Client {
         let channels = Arc::new(Channels::with_budget(Arc::clone(&self.service.memory)));
         let mut watches = JoinSet::new();
         for ns in database.namespaces() {
-            let watch = self.service.backend.watch_namespace(ns).await.map_err(|refusal| refused(&refusal))?;
+            let watch = self.service.backend.watch_namespace(ns).await.map_err(|refusal| self.refuse(&refusal))?;
             watches.spawn(deliver_events(Arc::clone(database), ns.clone(), watch, Arc::clone(&channels)));
         }
         // Another client may have been faster.

@@ -13,7 +13,7 @@ use isochrone_redis::{Protocol, Reply, glob_matches};
 use crate::catalog::wrong_arity;
 use crate::notifications::Notifier;
 use crate::server_commands::{keyword, text};
-use crate::session::{Client, Session, refused};
+use crate::session::{Client, Session};
 use crate::tracking::INVALIDATION_CHANNEL;
 
 /// What a subscription takes besides its name.
@@ -135,9 +135,9 @@ impl Client {
         let database = self.selected_database()?;
         self.require(Right::Read, &database.namespace)?;
         if names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
-            return Err(Reply::error(&format!("ERR a channel or pattern may have at most {NAME_BYTES_MAX} bytes")));
+            return Err(self.refuse_with(&format!("LIMIT a channel or pattern may have at most {NAME_BYTES_MAX} bytes")));
         } else if self.subscriber.subscriptions.len() + names.len() > SUBSCRIPTIONS_MAX {
-            return Err(Reply::error(&format!("ERR a connection may have at most {SUBSCRIPTIONS_MAX} subscriptions")));
+            return Err(self.refuse_with(&format!("LIMIT a connection may have at most {SUBSCRIPTIONS_MAX} subscriptions")));
         }
         Ok(Arc::clone(database))
     }
@@ -161,7 +161,7 @@ impl Client {
         let bytes = self.subscriber.bytes + names.iter().map(|name| SUBSCRIPTION_OVERHEAD_BYTES + name.len()).sum::<usize>();
         let memory = self.subscriber.memory.get_or_insert_with(|| MemoryCharge::new(&self.service.memory));
         if !memory.try_grow(bytes.saturating_sub(UNCHARGED_BYTES)) {
-            return Err(refused(&MemoryBudget::exhausted()));
+            return Err(self.refuse(&MemoryBudget::exhausted()));
         }
         let mut subscriptions = Vec::new();
         for name in names {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use isochrone_command::SubscriptionKind::{Channel, Pattern};
+use isochrone_command::internal::RefusedCommands;
 use isochrone_ident::lock;
 use isochrone_listener::auth::{Right, TokenRejection};
 use isochrone_redis::{Protocol, Reply, parse_integer};
@@ -11,7 +12,7 @@ use isochrone_redis::{Protocol, Reply, parse_integer};
 use crate::catalog::{ServerVerb, wrong_arity};
 use crate::clients::checked_name;
 use crate::introspection::{self, REDIS_VERSION};
-use crate::session::{Client, counted, refused};
+use crate::session::Client;
 use crate::transaction::Transaction;
 
 pub(crate) fn text(text: impl Into<String>) -> Reply {
@@ -96,12 +97,10 @@ impl Client {
                 "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
             ));
         }
-        let credential = self.service.auth.authenticate(token).await.map_err(|rejection| {
-            counted(Reply::error(&match rejection {
-                TokenRejection::Unknown => "WRONGPASS invalid username-password pair or user is disabled.".to_owned(),
-                TokenRejection::Invalid(reason) => format!("WRONGPASS invalid token: {reason}"),
-                TokenRejection::Unavailable => "TRYAGAIN the token cannot be verified at the moment".to_owned(),
-            }))
+        let credential = self.service.auth.authenticate(token).await.map_err(|rejection| match rejection {
+            TokenRejection::Unknown => RefusedCommands::count("WRONGPASS invalid username-password pair or user is disabled."),
+            TokenRejection::Invalid(reason) => RefusedCommands::count(&format!("WRONGPASS invalid token: {reason}")),
+            TokenRejection::Unavailable => self.refuse_with("TRYAGAIN the token cannot be verified at the moment"),
         })?;
         self.credential = Some(credential);
         Ok(Reply::OK)
@@ -128,9 +127,9 @@ impl Client {
             };
         }
         if self.credential.is_none() {
-            return Err(counted(Reply::error(
+            return Err(RefusedCommands::count(
                 "NOAUTH HELLO must be called with the client already authenticated, or with the AUTH option",
-            )));
+            ));
         }
         self.protocol = protocol;
         if let Some(name) = name {
@@ -176,7 +175,7 @@ impl Client {
         let databases = if is_all { self.service.databases().to_vec() } else { vec![self.selected_database()?.clone()] };
         databases.iter().flat_map(|database| database.namespaces()).try_for_each(|ns| self.require(Right::Write, ns))?;
         for flushed in join_all(databases.iter().map(|database| self.service.backend.flush(database))).await {
-            flushed.map_err(|refusal| refused(&refusal))?;
+            flushed.map_err(|refusal| self.refuse(&refusal))?;
         }
         Ok(Reply::OK)
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone_command::internal::{MemoryBudget, MemoryCharge};
+use isochrone_command::internal::{MemoryBudget, MemoryCharge, RefusedCommands};
 use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, Refusal};
 use isochrone_ident::{Key, Namespace, lock};
 use isochrone_listener::auth::{Credential, Right};
@@ -14,11 +14,10 @@ use isochrone_redis::{Command, Limits, Protocol, Reply, RequestParser, peek_keys
 use tokio::time::Instant;
 
 use crate::blocking::BlockedCommand;
-use crate::catalog::{Resolved, ServerVerb, report_if_missing, resolve};
+use crate::catalog::{Property, Resolved, ServerVerb, report_if_missing, resolve};
 use crate::clients::ClientRecord;
-use crate::databases::needs_no_database;
 use crate::key_feed::KeyFeed;
-use crate::meters::{CommandTally, count_disconnect, count_refusal};
+use crate::meters::{CommandTally, count_disconnect};
 use crate::pubsub::Subscriber;
 use crate::service::RedisService;
 use crate::tracking::Tracking;
@@ -76,6 +75,8 @@ pub(crate) struct Client {
     pub(crate) buffered: (usize, usize),
     /// When the last command ended, or the current one began.
     pub(crate) clock: Instant,
+    /// The name of the latest command.
+    command: &'static str,
     tally: Option<CommandTally>,
     pipeline: Pipeline,
 }
@@ -95,18 +96,6 @@ pub(crate) fn borrowed(arguments: &[Bytes]) -> Vec<&[u8]> {
 
 pub(crate) fn owned(arguments: &[&[u8]]) -> Vec<Bytes> {
     arguments.iter().map(|argument| Bytes::copy_from_slice(argument)).collect()
-}
-
-/// The reply for a command that the daemon refused, which is counted.
-pub(crate) fn refused(refusal: &Refusal) -> Reply {
-    counted(refusal.to_redis_reply())
-}
-
-pub(crate) fn counted(error: Reply) -> Reply {
-    if let Reply::Error(message) = &error {
-        count_refusal(String::from_utf8_lossy(message).split(' ').next().unwrap_or_default());
-    }
-    error
 }
 
 impl Session {
@@ -130,6 +119,7 @@ impl Session {
             must_close: false,
             buffered: (0, 0),
             clock: Instant::now(),
+            command: "unknown",
             tally: None,
             pipeline: Pipeline::default(),
             service,
@@ -163,7 +153,13 @@ impl Session {
                 Err(error) => {
                     resume_at = Box::pin(client.run_pipeline(output)).await;
                     if resume_at.is_none() {
-                        client.reply(&Reply::error(&format!("ERR {error}")), output);
+                        let reply = if self.parser.is_over_limit() && client.credential.is_some() {
+                            let limit = format!("LIMIT a request may have at most {request_bytes} bytes and about a million arguments");
+                            client.service.refused.refuse("unknown", &limit)
+                        } else {
+                            Reply::error(&format!("ERR {error}"))
+                        };
+                        client.reply(&reply, output);
                         client.disconnect("protocol");
                     }
                     break;
@@ -215,6 +211,15 @@ impl Client {
         reply.encode(self.protocol, output);
     }
 
+    /// Refuses the current command (R11).
+    pub(crate) fn refuse(&self, refusal: &Refusal) -> Reply {
+        self.refuse_with(&refusal.to_redis_error())
+    }
+
+    pub(crate) fn refuse_with(&self, error: &str) -> Reply {
+        self.service.refused.refuse(self.command, error)
+    }
+
     pub(crate) fn disconnect(&mut self, reason: &'static str) {
         count_disconnect(reason);
         self.must_close = true;
@@ -234,12 +239,15 @@ impl Client {
         if arguments.is_empty() {
             return None;
         }
-        let checked = resolve(arguments).and_then(|command| self.check(command, arguments).map(|()| command));
+        let checked = resolve(arguments).and_then(|command| {
+            self.command = command.name();
+            self.check(command, arguments).map(|()| command)
+        });
         let (&Ok(Resolved::Data(command)), Some(database), None) = (&checked, &self.database, &self.transaction) else {
             return Some(checked);
         };
         let is_full = self.pipeline.commands.len() >= PIPELINE_COMMANDS_MAX || self.pipeline.bytes >= PIPELINE_BYTES_MAX;
-        let may_block = command.needs_strong_keys() && command.block_timeout(arguments).is_some();
+        let may_block = command.block_timeout(arguments).is_some();
         if is_full || may_block || self.tracking.is_some() || self.is_in_subscriber_mode() {
             return Some(checked);
         }
@@ -280,7 +288,7 @@ impl Client {
             }
         };
         match command {
-            _ if self.transaction.is_some() && !Transaction::is_control(command) => self.queue(command, arguments, output),
+            _ if self.transaction.is_some() && !command.has(Property::ControlsTransaction) => self.queue(command, arguments, output),
             Resolved::Server(command) => self.run_server_command(command.verb, arguments, output).await,
             Resolved::Data(_) if self.is_in_subscriber_mode() => self.pong(arguments, output),
             Resolved::Data(data) if let Some(timeout) = data.block_timeout(arguments) => {
@@ -306,7 +314,8 @@ impl Client {
         let first = commands.first()?.clone();
         let batch = RedisBatch::new(self.database.clone()?, commands, self.protocol);
         let replies = self.service.backend.run_some(batch).await;
-        let replies = replies.map_or_else(|refusal| vec![refused(&refusal); starts.len()], Option::unwrap_or_default);
+        let refuse_all = |error: String| starts.iter().map(|(command, _)| self.service.refused.refuse(command.name(), &error)).collect();
+        let replies = replies.map_or_else(|refusal| refuse_all(refusal.to_redis_error()), Option::unwrap_or_default);
         let took = self.lap();
         if self.service.slow_log.is_slow(took) {
             self.log_slow_command(Resolved::Data(starts[0].0), &borrowed(&first), took);
@@ -352,13 +361,10 @@ impl Client {
 
     /// Checks that the client may run it now.
     fn check(&self, command: Resolved, arguments: &[&[u8]]) -> Result<(), Reply> {
-        use ServerVerb::{Auth, Hello, PatternSubscribe, PatternUnsubscribe, Quit, Reset, Subscribe, Unsubscribe};
-        let verb = command.verb();
-        if self.credential.is_none() && !matches!(verb, Some(Auth | Hello | Quit | Reset)) {
-            return Err(counted(Reply::error("NOAUTH Authentication required.")));
+        if self.credential.is_none() && !command.has(Property::BeforeAuth) {
+            return Err(RefusedCommands::count("NOAUTH Authentication required."));
         }
-        let is_for_subscribers = matches!(verb, Some(Subscribe | Unsubscribe | PatternSubscribe | PatternUnsubscribe | Quit | Reset));
-        if self.is_in_subscriber_mode() && !is_for_subscribers && command.name() != "ping" {
+        if self.is_in_subscriber_mode() && !command.has(Property::ForSubscribers) {
             let allowed = "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context";
             return Err(Reply::error(&format!("ERR Can't execute '{}': {allowed}", command.name())));
         }
@@ -373,11 +379,11 @@ impl Client {
 
     /// Most writes reveal something about their keys, so they need the right to read as well.
     pub(crate) fn authorize(&self, command: &Command, arguments: &[&[u8]]) -> Result<(), Reply> {
-        if (self.database.is_some() && self.service.auth.is_none()) || needs_no_database(command) {
+        if (self.database.is_some() && self.service.auth.is_none()) || command.has(Property::NeedsNoDatabase) {
             return Ok(());
         }
         let database = self.selected_database()?;
-        let is_publish = command.name() == "publish";
+        let is_publish = command.is_publish();
         let reads = !(command.overwrites(arguments) || command.deletes() || is_publish);
         let rights = [(reads, Right::Read), (command.may_write(), Right::Write)];
         let require = |ns| rights.iter().filter(|(is_needed, _)| *is_needed).try_for_each(|(_, right)| self.require(*right, ns));
@@ -408,7 +414,7 @@ impl Client {
             return Ok(());
         }
         let right = if right == Right::Read { "read" } else { "write" };
-        Err(counted(Reply::error(&format!("NOPERM this token has no right to {right} in the namespace '{ns}'"))))
+        Err(self.refuse_with(&format!("NOPERM this token has no right to {right} in the namespace '{ns}'")))
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use isochrone_ident::lock;
-use isochrone_redis::{Command, Reply};
+use isochrone_redis::Reply;
 
 use crate::catalog::{Resolved, ServerVerb};
 use crate::server_commands::{integer, keyword, text};
@@ -66,7 +66,7 @@ impl Client {
         let mut entries = lock(&self.service.slow_log.entries);
         let entry = vec![
             Reply::Integer(entries.next_id),
-            Reply::Integer(self.unix_seconds()),
+            Reply::Integer(self.service.backend.now_ms() / 1000),
             Reply::Integer(took.as_micros() as i64),
             Reply::Array(shortened(arguments)),
             text(names.addresses.map(|(address, _)| address.to_string()).unwrap_or_default()),
@@ -75,15 +75,6 @@ impl Client {
         entries.next_id += 1;
         entries.newest_first.truncate(ENTRIES_MAX - 1);
         entries.newest_first.push_front((self.selected, Reply::Array(entry)));
-    }
-
-    /// The backend has the daemon's clock.
-    fn unix_seconds(&self) -> i64 {
-        let time = self.database.as_ref().zip(Command::named(b"time"));
-        let reply = time.and_then(|(database, time)| self.service.backend.try_run(database, time, &[b"time"]));
-        let Some(Reply::Array(parts)) = reply else { return 0 };
-        let Some(Reply::Bulk(seconds)) = parts.first() else { return 0 };
-        integer(seconds).unwrap_or_default()
     }
 
     /// A client sees only the entries of databases that it may read.

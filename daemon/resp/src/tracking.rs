@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::clients::ClientRecord;
 use crate::key_feed::KeyFeed;
 use crate::server_commands::{integer, keyword, syntax_error, text};
-use crate::session::{Client, borrowed, refused};
+use crate::session::{Client, borrowed};
 
 /// The channel on which a connection receives another's invalidations.
 pub(crate) const INVALIDATION_CHANNEL: &[u8] = b"__redis__:invalidate";
@@ -177,7 +177,9 @@ impl Client {
                     options = rest;
                 }
                 ("prefix", [_, ..]) => {
-                    return Err(Reply::error(&format!("ERR a client may have {PREFIXES_MAX} prefixes of {PREFIX_BYTES_MAX} bytes each")));
+                    return Err(
+                        self.refuse_with(&format!("LIMIT a client may have {PREFIXES_MAX} prefixes of {PREFIX_BYTES_MAX} bytes each"))
+                    );
                 }
                 ("bcast", _) => modes.push(TrackingMode::Broadcast(Vec::new())),
                 ("optin", _) => modes.push(TrackingMode::OptIn),
@@ -202,7 +204,7 @@ impl Client {
         namespaces.extend(earlier.iter().flat_map(|earlier| &earlier.feeds).map(|feed| feed.ns.clone()));
         for ns in &namespaces {
             self.require(Right::Read, ns)?;
-            self.tracking_feed(ns).await.map_err(|refusal| refused(&refusal))?;
+            self.tracking_feed(ns).await.map_err(|refusal| self.refuse(&refusal))?;
         }
         Ok(())
     }

@@ -9,10 +9,9 @@ use isochrone_ident::Key;
 use isochrone_listener::auth::Right;
 use isochrone_redis::{Limits, Reply};
 
-use crate::catalog::{Resolved, ServerVerb};
-use crate::databases::needs_no_database;
+use crate::catalog::{Property, Resolved, ServerVerb};
 use crate::service::RedisService;
-use crate::session::{Client, borrowed, owned, refused};
+use crate::session::{Client, borrowed, owned};
 
 const WATCHED_KEYS_MAX: usize = 10_000;
 /// What a queued argument costs besides its bytes.
@@ -35,12 +34,6 @@ impl Transaction {
     pub(crate) fn new(service: &RedisService) -> Self {
         Self { commands: Vec::new(), bytes: 0, memory: MemoryCharge::new(&service.memory), is_doomed: false, selects: false }
     }
-
-    /// Whether the command runs at once instead of being queued.
-    pub(crate) fn is_control(command: Resolved) -> bool {
-        use ServerVerb::{Discard, Exec, Multi, Quit, Reset, Watch};
-        matches!(command, Resolved::Server(command) if matches!(command.verb, Discard | Exec | Multi | Quit | Reset | Watch))
-    }
 }
 
 impl Client {
@@ -61,10 +54,8 @@ impl Client {
     }
 
     pub(crate) fn queue(&mut self, command: Resolved, arguments: &[&[u8]], output: &mut Vec<u8>) {
-        use ServerVerb::{Auth, Hello, PatternSubscribe, PatternUnsubscribe, Select, Subscribe, Unsubscribe};
         let Some(transaction) = &mut self.transaction else { return };
-        let verb = command.verb();
-        if matches!(verb, Some(Auth | Hello | Subscribe | Unsubscribe | PatternSubscribe | PatternUnsubscribe)) {
+        if command.has(Property::NotInTransactions) {
             return self.reject(&Reply::error("ERR Command not allowed inside a transaction"), arguments[0], output);
         }
         if transaction.is_doomed {
@@ -73,11 +64,15 @@ impl Client {
         transaction.bytes += arguments.iter().map(|argument| argument.len() + ARGUMENT_OVERHEAD_BYTES).sum::<usize>();
         let bytes_max = Limits::default().batch_bytes;
         if transaction.bytes > bytes_max {
-            return self.reject(&Reply::error(&format!("ERR a transaction may have at most {bytes_max} bytes")), arguments[0], output);
+            return self.reject(
+                &self.refuse_with(&format!("LIMIT a transaction may have at most {bytes_max} bytes")),
+                arguments[0],
+                output,
+            );
         } else if !transaction.memory.try_grow(transaction.bytes.saturating_sub(UNCHARGED_BYTES)) {
-            return self.reject(&refused(&MemoryBudget::exhausted()), arguments[0], output);
+            return self.reject(&self.refuse(&MemoryBudget::exhausted()), arguments[0], output);
         }
-        transaction.selects |= verb == Some(Select);
+        transaction.selects |= command.verb() == Some(ServerVerb::Select);
         transaction.commands.push((command, owned(arguments)));
         self.reply(&Reply::status("QUEUED"), output);
     }
@@ -92,18 +87,18 @@ impl Client {
         if self.transaction.is_some() {
             return Err(Reply::error("ERR WATCH inside MULTI is not allowed"));
         } else if self.watched.len() + keys.len() > WATCHED_KEYS_MAX {
-            return Err(Reply::error(&format!("ERR a connection may watch at most {WATCHED_KEYS_MAX} keys")));
+            return Err(self.refuse_with(&format!("LIMIT a connection may watch at most {WATCHED_KEYS_MAX} keys")));
         }
         let database = Arc::clone(self.selected_database()?);
         let names = self.watched.iter().map(|(_, key, _)| key.as_bytes()).chain(keys.iter().copied());
         let bytes: usize = names.map(|key| ARGUMENT_OVERHEAD_BYTES + key.len()).sum();
         if !self.watched_memory.try_grow(bytes.saturating_sub(UNCHARGED_BYTES)) {
-            return Err(refused(&MemoryBudget::exhausted()));
+            return Err(self.refuse(&MemoryBudget::exhausted()));
         }
         for key in keys {
             self.require(Right::Read, database.namespace_of(key))?;
-            let key = Key::long(key).map_err(|error| Reply::error(&format!("ERR {error}")))?;
-            let version = self.service.backend.key_version(&database, &key).await.map_err(|refusal| refused(&refusal))?;
+            let key = Key::long(key).map_err(|error| self.refuse_with(&format!("LIMIT {error}")))?;
+            let version = self.service.backend.key_version(&database, &key).await.map_err(|refusal| self.refuse(&refusal))?;
             self.watched.push((Arc::clone(&database), key, version));
         }
         Ok(Reply::OK)
@@ -134,7 +129,7 @@ impl Client {
     ) -> Result<Reply, Reply> {
         let (here, elsewhere): (Vec<_>, Vec<_>) = watched.into_iter().partition(|(database, ..)| Some(database) == self.database.as_ref());
         for (database, key, version) in elsewhere {
-            if self.service.backend.key_version(&database, &key).await.map_err(|refusal| refused(&refusal))? != version {
+            if self.service.backend.key_version(&database, &key).await.map_err(|refusal| self.refuse(&refusal))? != version {
                 return Ok(Reply::NilArray);
             }
         }
@@ -143,8 +138,8 @@ impl Client {
         let mut budget = ReplyBudget::default();
         let mut memory = MemoryCharge::new(&self.service.memory);
         while queued.peek().is_some() || !watched.is_empty() {
-            if let Some(error) = budget.exceeded() {
-                replies.extend(std::iter::repeat_n(error, queued.len()));
+            if let Some(error) = budget.error() {
+                replies.extend(std::iter::repeat_n(self.refuse_with(&error), queued.len()));
                 break;
             }
             let commands: Vec<_> = std::iter::from_fn(|| queued.next_if(|(command, _)| matches!(command, Resolved::Data(_)))).collect();
@@ -167,7 +162,7 @@ impl Client {
             if bytes <= UNCHARGED_BYTES {
                 memory.set(bytes);
             } else if queued.peek().is_some() && !memory.try_grow(bytes) {
-                let error = refused(&MemoryBudget::exhausted());
+                let error = self.refuse(&MemoryBudget::exhausted());
                 replies.extend(std::iter::repeat_n(error, queued.len()));
                 break;
             }
@@ -194,7 +189,7 @@ impl Client {
                 self.authorize(command, &borrowed(arguments))?;
             }
         }
-        let uses_no_database = |(command, _): &(Resolved, _)| matches!(command, Resolved::Data(command) if needs_no_database(command));
+        let uses_no_database = |(command, _): &(Resolved, _)| command.has(Property::NeedsNoDatabase);
         let database = if self.database.is_none() && commands.iter().all(uses_no_database) {
             Arc::clone(&self.service.databases()[0])
         } else {
@@ -203,6 +198,6 @@ impl Client {
         let commands = commands.into_iter().map(|(_, arguments)| arguments).collect();
         let mut batch = RedisBatch::new(database, commands, self.protocol);
         (batch.is_transaction, batch.watched) = (true, watched);
-        self.run_tracked(batch).await.map_err(|refusal| refused(&refusal))
+        self.run_tracked(batch).await.map_err(|refusal| self.refuse(&refusal))
     }
 }

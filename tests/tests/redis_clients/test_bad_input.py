@@ -18,10 +18,10 @@ MIB = 1 << 20
     ("command", "error"),
     [
         ("NOSUCHCOMMAND a", "-ERR unknown command"),
-        ("LPUSH list a", "-ERR unsupported command"),
-        ("BLPOP list 0", "-ERR unsupported command"),
-        ("XADD stream * a b", "-ERR unsupported command"),
-        ("PFADD users a", "-ERR unsupported command"),
+        ("LPUSH list a", "-LIMIT unsupported command"),
+        ("BLPOP list 0", "-LIMIT unsupported command"),
+        ("XADD stream * a b", "-LIMIT unsupported command"),
+        ("PFADD users a", "-LIMIT unsupported command"),
         ("GET", "-ERR wrong number of arguments for 'get' command"),
         ("HSET hash field", "-ERR wrong number of arguments for 'hset' command"),
         ("SET a b NX XX", "-ERR syntax error"),
@@ -43,7 +43,7 @@ def test_an_invalid_command_leaves_the_connection_usable(daemon, command, error)
 def test_an_unsupported_command_aborts_its_transaction(daemon, key):
     with connect(daemon.port) as connection:
         assert [connection.call("MULTI"), connection.call("SET", key, 1)] == ["+OK", "+QUEUED"]
-        assert connection.call("PFADD", "users", "a").startswith("-ERR unsupported command")
+        assert connection.call("PFADD", "users", "a").startswith("-LIMIT unsupported command")
         assert connection.call("EXEC").startswith("-EXECABORT")
         assert connection.call("GET", key) is None
 
@@ -52,17 +52,17 @@ def test_a_key_or_value_past_its_limit_is_rejected(daemon, database, key):
     value_bytes = MIB if database == STRONG else 16 * MIB
     with connect(daemon.port, database) as connection:
         assert connection.call("SET", key.ljust(65536, "k"), "value", "EX", 1) == "+OK"
-        assert connection.call("SET", key.ljust(65537, "k"), "value").startswith("-ERR")
+        assert connection.call("SET", key.ljust(65537, "k"), "value").startswith("-LIMIT")
         assert connection.call("SET", key, "kept") == "+OK"
-        assert connection.call("SET", key, bytes(value_bytes + 1)).startswith("-ERR")
-        assert str(connection.call("SETRANGE", key, value_bytes, "x")).startswith("-ERR")
+        assert connection.call("SET", key, bytes(value_bytes + 1)).startswith("-LIMIT")
+        assert str(connection.call("SETRANGE", key, value_bytes, "x")).startswith("-LIMIT")
         assert connection.call("GET", key) == b"kept"
 
 
 def test_a_short_request_cannot_demand_a_reply_larger_than_memory(daemon, database, key):
     with connect(daemon.port, database) as connection:
         assert connection.call("SET", key, bytes(MIB // 2), "EX", 60) == "+OK"
-        assert connection.call("MGET", *[key] * 2000).startswith("-ERR the replies of a command or transaction may have at most")
+        assert connection.call("MGET", *[key] * 2000).startswith("-LIMIT the replies of a command or transaction may have at most")
         assert connection.call("DEL", key) == 1
 
 
@@ -146,7 +146,7 @@ def test_an_http_request_closes_the_connection_before_its_body_runs(daemon, key,
 def test_a_runaway_script_is_stopped_and_writes_nothing(daemon, database, key, runaway):
     with connect(daemon.port, database) as connection:
         reply = connection.call("EVAL", f"redis.call('SET', KEYS[1], 'partial') {runaway}", 1, key)
-        assert reply.startswith("-ERR the script exceeded the limit")
+        assert reply.startswith("-LIMIT the script exceeded the limit")
         assert connection.call("EVAL", "return redis.call('EXISTS', KEYS[1])", 1, key) == 0
 
 

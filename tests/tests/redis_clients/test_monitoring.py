@@ -1,11 +1,19 @@
 """What operators and their tools learn: INFO, CLIENT LIST, SLOWLOG, and the commands that were refused."""
 
 import json
+import re
 import subprocess
 
-from daemons import BINARY, single_daemon
+from daemons import BINARY, DATABASES, STRONG, single_daemon
 from system import environment, eventually, request
 from wire import connect
+
+
+def redis_findings(daemon):
+    command = [BINARY, "doctor", "--admin-url", daemon.admin, "--output", "json"]
+    checks = json.loads(subprocess.run(command, capture_output=True, env=environment(), check=False).stdout)["checks"]
+    [check] = [check for check in checks if check["check"] == "redis"]
+    return "\n".join(f"{finding['what']}. {finding['advice']}" for finding in check["findings"])
 
 
 def test_info_counts_keys_commands_and_hits(tmp_path):
@@ -49,8 +57,46 @@ def test_a_missing_command_is_counted_logged_once_and_listed_by_doctor(tmp_path)
         for name in ("rpush", "xadd", "unknown"):
             assert f'isochrone_redis_unsupported_total{{command="{name}"}} 2' in metrics
         assert (tmp_path / "daemon.log").read_text().count("refused a Redis command") == 3
-        command = [BINARY, "doctor", "--admin-url", daemon.admin, "--output", "json"]
-        checks = json.loads(subprocess.run(command, capture_output=True, env=environment(), check=False).stdout)["checks"]
-        [findings] = [json.dumps(check) for check in checks if "redis" in check.values()]
+        findings = redis_findings(daemon)
         assert all(f"calls of {name} since the daemon started: 2" in findings for name in ("RPUSH", "XADD", "JSON.GET"))
         assert "strong_keys" in findings
+
+
+def test_r11_a_limit_has_its_own_prefix_and_is_counted_logged_once_and_listed(tmp_path):
+    refused = [
+        (0, ["SETRANGE", "text", 20_000_000, "x"]),
+        (0, ["GET", ""]),
+        (0, ["SUBSCRIBE", "c" * 2000]),
+        (0, ["SCAN", 12345]),
+        (STRONG, ["MGET", *range(300)]),
+        (STRONG, ["LPUSH", "jobs", *["x" * 5000] * 220]),
+    ]
+    with single_daemon(tmp_path) as daemon:
+        daemon.apply(DATABASES)
+        for database, command in refused * 2:
+            with connect(daemon.port, database) as connection:
+                assert connection.call(*command).startswith("-LIMIT "), command[0]
+        with connect(daemon.port) as connection:
+            assert connection.call("EVAL", "redis.pcall('incr', '') return redis.error_reply('LIMIT mine')", 0) == "-LIMIT mine"
+            connection.tcp.sendall(b"*2\r\n$4\r\nECHO\r\n$100000000\r\n")
+            assert connection.read().startswith("-LIMIT a request may have at most")
+        listed = dict(re.findall(r"calls of (\w+) since the daemon started: (\d+)", redis_findings(daemon)))
+        assert listed == {command[0]: "2" for _, command in refused} | {"INCR": "1", "UNKNOWN": "1"}
+        assert 'isochrone_redis_refusals_total{prefix="LIMIT"} 14' in request("GET", f"{daemon.admin}/metrics").body.decode()
+        assert (tmp_path / "daemon.log").read_text().count("refused a Redis command") == len(listed)
+
+
+def test_doctor_prints_the_strong_keys_for_eventual_locks_until_they_are_applied(own_regions):
+    own_regions[0].apply(DATABASES)
+    near, far = own_regions[0].client(), own_regions[2].client()
+    acquire = "if redis.call('exists', KEYS[1]) == 0 then return redis.call('hincrby', KEYS[1], 'owner', 1) end"
+    for number in range(4):
+        assert far.set(f"PHPREDIS_SESSION:ab{number}cd_LOCK", "host", nx=True, px=30_000)
+        assert near.eval(acquire, 1, f"order:{number}")
+        assert near.set(f"page:{number}", "cached", nx=True, ex=60)
+        assert near.set(f"post:{number}", "cached")
+        assert near.delete(f"order:{number}", f"post:{number}") == 2
+    [line] = re.findall(r"strong_keys = .*", redis_findings(own_regions[1]))
+    assert line == 'strong_keys = ["PHPREDIS_SESSION:*_LOCK", "lock:*", "order:*"]'
+    own_regions[0].apply(DATABASES.replace('strong_keys = ["lock:*"]', line))
+    assert redis_findings(own_regions[1]) == ""

@@ -109,20 +109,3 @@ pub(super) fn site_certificates(cluster: &ExaminedCluster) -> CheckOutcome {
     }
     outcome
 }
-
-pub(super) fn redis_commands(cluster: &ExaminedCluster) -> CheckOutcome {
-    let mut outcome = CheckOutcome::new("redis", Some("no client has called a command that Isochrone lacks".to_owned()));
-    for (name, report) in cluster.reports() {
-        for refused in &report.refused_commands {
-            let description =
-                format!("calls of {} since the daemon started: {}. {}", refused.name.to_uppercase(), refused.calls, refused.error);
-            outcome.add(
-                Warning,
-                &name,
-                description,
-                "Some libraries ignore the error, and lose data. Find the client, and see docs/redis-libraries.md.",
-            );
-        }
-    }
-    outcome
-}

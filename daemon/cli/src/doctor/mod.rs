@@ -5,6 +5,7 @@ mod cluster;
 mod finding;
 mod machines;
 mod network;
+mod redis;
 mod renewal;
 #[cfg(test)]
 mod tests;
@@ -83,7 +84,7 @@ fn run_checks(examined: &ExaminedCluster, now: WallMicros) -> Vec<CheckOutcome> 
         cluster::seeds(examined),
         cluster::certificates(examined, now),
         cluster::site_certificates(examined),
-        cluster::redis_commands(examined),
+        redis::clients(examined),
         renewal::check(examined),
         network::clocks(examined),
         network::ports(examined),

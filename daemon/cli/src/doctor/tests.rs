@@ -11,6 +11,7 @@ fn findings(changes: &[(&str, Value)]) -> Vec<String> {
         report["links"] = json!(others.map(|node| json!({ "node": node, "state": "healthy", "loss_permille": 0, "clock_offset_ms": 0 })));
         report["certificate_problems"] = json!([]);
         report["refused_commands"] = json!([]);
+        report["lock_patterns"] = json!([]);
         report
     };
     let mut all = json!({ "a": report(["b", "c"]), "b": report(["a", "c"]), "c": report(["a", "b"]) });
@@ -37,6 +38,7 @@ fn each_fault_is_found_once_and_none_in_a_healthy_cluster() {
         ("/b/lacks_seeds", json!(true), "Warning seeds b: `peer.join` is empty"),
         ("/b/certificate_problems", json!([{ "is_outage": true, "description": "none for a.test" }]), "Problem https b: none for a.test"),
         ("/b/refused_commands", json!([{ "name": "xadd", "calls": 3 }]), "Warning redis b: calls of XADD since the daemon started: 3"),
+        ("/b/lock_patterns", json!([{ "namespace": "cache", "patterns": ["lock:*"] }]), "Warning redis b: keys in `cache` look like locks"),
         ("/b/level", json!("warn"), "Warning daemons b"),
         ("/a/certificates/0/due", json!(0), "Warning certificates a"),
         ("/a/certificates/0", json!({ "ends": 1 }), "Problem certificates a"),

@@ -76,7 +76,7 @@ pub struct RedisBatch {
     pub is_transaction: bool,
     /// Nothing runs unless these keys still have these versions.
     pub watched: Vec<(Key, KeyVersion)>,
-    /// Replies from other daemons are [already encoded](Reply::Encoded) in this protocol.
+    /// Replies from other daemons have only the types of this protocol.
     pub protocol: Protocol,
 }
 
@@ -103,8 +103,15 @@ impl ReplyBudget {
     /// The error for each further command, once the budget is used up.
     #[must_use]
     pub fn exceeded(&self) -> Option<Reply> {
+        self.error().map(|error| Reply::error(&error))
+    }
+
+    /// The same as text.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn error(&self) -> Option<String> {
         let max = Limits::default().reply_bytes;
-        (self.used_bytes > max).then(|| Reply::error(&format!("ERR not run, because the replies before it exceed {max} bytes")))
+        (self.used_bytes > max).then(|| format!("LIMIT not run, because the replies before it exceed {max} bytes"))
     }
 }
 
@@ -135,6 +142,18 @@ pub struct KeyCounts {
     pub keys: u64,
     /// Those with a TTL.
     pub expiring: u64,
+}
+
+/// The eventual keys of a namespace that clients use as locks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
+pub struct LockPatterns {
+    /// The namespace.
+    pub namespace: String,
+    /// Glob patterns that match them.
+    pub patterns: Vec<String>,
+    /// What its database has in `strong_keys` already.
+    pub strong_keys: Vec<String>,
 }
 
 /// Learns which keys of a namespace may have changed, in any region. No method may block.
@@ -204,7 +223,18 @@ pub trait RedisBackend: Send + Sync + 'static {
         Arc::default()
     }
 
-    /// Where both record the commands that Isochrone lacks.
+    /// The daemon's time, in milliseconds since the Unix epoch.
+    #[doc(hidden)]
+    fn now_ms(&self) -> i64 {
+        0
+    }
+
+    #[doc(hidden)]
+    fn lock_patterns(&self) -> Vec<LockPatterns> {
+        Vec::new()
+    }
+
+    /// Where both record the commands that they refuse.
     #[doc(hidden)]
     fn refused_commands(&self) -> Arc<RefusedCommands> {
         Arc::default()
@@ -260,14 +290,21 @@ impl Refusal {
     /// The error as a Redis reply. Only the prefix `UNKNOWN` means that the command may have been applied.
     #[must_use]
     pub fn to_redis_reply(&self) -> Reply {
+        Reply::error(&self.to_redis_error())
+    }
+
+    /// The same as text. It never starts with `ERR`, which phpredis turns into `false` instead of raising it (R11).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_redis_error(&self) -> String {
         let prefix = match self {
-            Self::OutcomeUnknown { detail } => {
-                return Reply::error(&format!("UNKNOWN the write may or may not have been applied: {detail}"));
-            }
+            Self::OutcomeUnknown { detail } => return format!("UNKNOWN the write may or may not have been applied: {detail}"),
             Self::TransactionTooLarge { what, max, .. } => {
-                return Reply::error(&format!("ERR a command, transaction or script may have at most {max} {what}; nothing was applied"));
+                return format!("LIMIT a command, transaction or script may have at most {max} {what}; nothing was applied");
             }
-            Self::CursorInvalid { detail } => return Reply::error(&format!("ERR invalid cursor: {detail}")),
+            Self::CursorInvalid { detail } => return format!("LIMIT invalid cursor: {detail}"),
+            Self::ValueTooLarge { .. } | Self::TooMany { .. } | Self::MemberTooLong { .. } => "LIMIT",
+            Self::NoSuchNamespace(_) => "NODB",
             Self::NoQuorum { .. } | Self::NoReplica { .. } | Self::NothingToObserve { .. } | Self::TooStale { .. } => "CLUSTERDOWN",
             Self::NotReady { .. } | Self::ClockSkew { .. } => "LOADING",
             Self::Overloaded { .. }
@@ -276,8 +313,8 @@ impl Refusal {
             | Self::RingFull { .. }
             | Self::SessionNotCaughtUp { .. } => "TRYAGAIN",
             Self::StoreFull { .. } => "OOM",
-            _ => "ERR",
+            _ => "FAILED",
         };
-        Reply::error(&format!("{prefix} {self}"))
+        format!("{prefix} {self}")
     }
 }

@@ -130,7 +130,7 @@ impl RedisPath {
                     drop(ticket);
                     (route, ticket) = self.route_again(batch, deadline).await?;
                 }
-                Forwarded::Failed(error) => return Ok(Some(vec![Reply::Encoded(error); batch.commands.len()])),
+                Forwarded::Failed(error) => return Ok(Some(self.refuse(&batch.commands, &error))),
             }
         }
     }
@@ -201,9 +201,9 @@ impl RedisPath {
             }
             let ran = match result {
                 Ok(Forwarded::Done(Executed::Ran(ran))) => ran,
-                Ok(Forwarded::Done(_)) => vec![Refusal::DeadlineBefore.to_redis_reply(); part.commands.len()],
-                Ok(Forwarded::Failed(error)) => vec![Reply::Encoded(error); part.commands.len()],
-                Err(refusal) => vec![refusal.to_redis_reply(); part.commands.len()],
+                Ok(Forwarded::Done(_)) => self.refuse(&commands_of(part), &Refusal::DeadlineBefore.to_redis_error()),
+                Ok(Forwarded::Failed(error)) => self.refuse(&commands_of(part), &error),
+                Err(refusal) => self.refuse(&commands_of(part), &refusal.to_redis_error()),
             };
             for (index, reply) in part.commands.iter().zip(ran) {
                 replies[*index] = reply;
@@ -281,7 +281,7 @@ impl RedisPath {
                     break;
                 } else if !charge.try_grow(bytes) {
                     for index in waiting {
-                        replies[index] = MemoryBudget::exhausted().to_redis_reply();
+                        replies[index] = self.refuse([&batch.commands[index]], &MemoryBudget::exhausted().to_redis_error()).remove(0);
                     }
                     break;
                 }
@@ -295,7 +295,8 @@ impl RedisPath {
             let parts = Vec::from_iter(by_route.iter().map(run_part));
             drop(ticket);
             for (indexes, ran) in by_route.values().zip(join_all(parts).await) {
-                let ran = ran.map_or_else(|refusal| vec![refusal.to_redis_reply(); indexes.len()], Option::unwrap_or_default);
+                let commands = indexes.iter().map(|index| &batch.commands[*index]);
+                let ran = ran.map_or_else(|refusal| self.refuse(commands, &refusal.to_redis_error()), Option::unwrap_or_default);
                 bytes += reply_bytes(&ran);
                 waiting.extend(&indexes[ran.len()..]);
                 for (&index, reply) in indexes.iter().zip(ran) {
@@ -363,7 +364,7 @@ impl RedisPath {
                 Ok(routed) => self.run_at(routed, &part, Instant::now() + BATCH_TIMEOUT).await,
                 Err(refusal) => Err(refusal),
             };
-            let ran = ran.map_or_else(|refusal| vec![refusal.to_redis_reply()], Option::unwrap_or_default);
+            let ran = ran.map_or_else(|refusal| self.refuse([command], &refusal.to_redis_error()), Option::unwrap_or_default);
             bytes += reply_bytes(&ran);
             replies.extend(ran);
             if bytes > self.local.options.batch_bytes {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, Refusal};
 use isochrone_gossip::CallError;
 use isochrone_ident::{Namespace, NodeId, lock};
+use isochrone_redis::internal::decode_reply;
 use isochrone_redis::{Protocol, Reply};
 use tokio::time::Instant;
 
@@ -28,8 +29,8 @@ pub(super) struct UnderLocks {
 /// The result of sending a batch to another daemon.
 pub(super) enum Forwarded {
     Done(Executed),
-    /// The encoded error with which it failed.
-    Failed(Bytes),
+    /// The error with which it failed.
+    Failed(String),
 }
 
 fn encoded(reply: &Reply, protocol: Protocol) -> Bytes {
@@ -57,7 +58,7 @@ impl RedisPath {
             match self.forward(home, &batch, under_locks, deadline).await? {
                 Forwarded::Done(Executed::Ran(_)) => Ok(()),
                 Forwarded::Done(_) => Err(partly_applied(&format!("{home} did not accept its part"))),
-                Forwarded::Failed(error) => Err(partly_applied(String::from_utf8_lossy(&error).trim())),
+                Forwarded::Failed(error) => Err(partly_applied(&error)),
             }
         };
         self.commit_parts(commands.into_iter().collect(), apply).await.into_iter().collect::<Result<(), _>>()?;
@@ -100,6 +101,7 @@ impl RedisPath {
         } else {
             Ok(self.call_while_reachable(home, &request, deadline).await.unwrap_or(ForwardedOutcome::Declined))
         };
+        let malformed = || Refusal::OutcomeUnknown { detail: format!("{home} sent a malformed reply").into() };
         Ok(match outcome {
             Ok(ForwardedOutcome::Ran { replies, clock }) => {
                 if replies.len() > batch.commands.len() || (replies.is_empty() && !batch.commands.is_empty()) {
@@ -110,10 +112,13 @@ impl RedisPath {
                     lock(&self.state.forwarded).note(home, clock);
                     self.record_forwarded(&batch.database, &shape.keys, (home, clock), deadline).await;
                 }
-                Forwarded::Done(Executed::Ran(replies.into_iter().map(Reply::Encoded).collect()))
+                Forwarded::Done(Executed::Ran(replies.into_iter().map(decode_reply).collect::<Option<_>>().ok_or_else(malformed)?))
             }
             Ok(ForwardedOutcome::Aborted) => Forwarded::Done(Executed::Aborted),
-            Ok(ForwardedOutcome::Failed(error)) => Forwarded::Failed(error),
+            Ok(ForwardedOutcome::Failed(error)) => match decode_reply(error) {
+                Some(Reply::Error(error)) => Forwarded::Failed(String::from_utf8_lossy(&error).into_owned()),
+                _ => return Err(malformed()),
+            },
             Ok(ForwardedOutcome::Declined) => Forwarded::Done(Executed::Declined),
             Ok(ForwardedOutcome::Busy) => Forwarded::Done(Executed::Moved),
             Ok(ForwardedOutcome::Away) => {

@@ -8,14 +8,12 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use isochrone_ident::{Key, NodeId};
+use isochrone_redis::internal::Property;
 use isochrone_redis::{Effect, Entry, Value};
 
 use super::RedisPath;
-use super::shape::BatchShape;
+use super::shape::{BatchShape, command_of};
 use crate::options::Mutation;
-
-const ENTRY_COMMANDS: [&str; 10] = ["set", "setex", "psetex", "setnx", "getset", "mset", "msetnx", "hset", "hmset", "hsetnx"];
-const INDEX_COMMANDS: [&str; 3] = ["sadd", "zadd", "zincrby"];
 
 /// What one home's part of a transaction writes. Parts commit in this order. An entry is a string or a hash. Reads, removals and deadlines
 /// do not count, so a part that also removes a key from its old tag still commits last.
@@ -36,8 +34,8 @@ impl Writes {
     }
 
     pub(super) fn of_commands(commands: &[Vec<Bytes>]) -> Self {
-        let has_any = |names: &[&str]| commands.iter().any(|command| is_one_of(command, names));
-        Self::new(has_any(&ENTRY_COMMANDS), has_any(&INDEX_COMMANDS))
+        let has_any = |property| commands.iter().any(|command| has_property(command, property));
+        Self::new(has_any(Property::WritesEntry), has_any(Property::AddsToIndex))
     }
 
     pub(super) fn of_effects<'a>(effects: impl Iterator<Item = &'a Effect>) -> Self {
@@ -54,8 +52,8 @@ impl Writes {
     }
 }
 
-fn is_one_of(command: &[Bytes], names: &[&str]) -> bool {
-    command.first().is_some_and(|name| names.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes())))
+fn has_property(command: &[Bytes], property: Property) -> bool {
+    command_of(command).is_some_and(|command| command.has(property))
 }
 
 /// Chooses which commands of a pipeline must wait for the next round. The commands of one round run at their homes concurrently.
@@ -69,7 +67,7 @@ pub(super) struct PipelineRound {
 impl PipelineRound {
     /// Call it for each command, in order. The commands of one key keep their order.
     pub(super) fn defers(&mut self, command: &[Bytes], shape: &BatchShape) -> bool {
-        let adds_member = is_one_of(command, &INDEX_COMMANDS);
+        let adds_member = has_property(command, Property::AddsToIndex);
         if (adds_member && self.has_entry) || !self.deferred.is_disjoint(&shape.keys) {
             self.deferred.extend(shape.keys.iter().cloned());
             return true;

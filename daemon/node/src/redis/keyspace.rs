@@ -409,6 +409,18 @@ impl Keyspace for BatchKeys<'_> {
         self.router.path.state.refused.unsupported(command, error);
     }
 
+    fn report_refusal(&self, command: &'static str, error: &str) {
+        self.router.path.state.refused.refuse(command, error);
+    }
+
+    fn report_claim(&self, key: &[u8]) {
+        self.router.path.record_claim(self.router.database.namespace_of(key), key, self.now_ms);
+    }
+
+    fn report_removal(&self, key: &[u8]) {
+        self.router.path.state.lock_keys.record_removal(&self.router.database.namespace, key, self.now_ms);
+    }
+
     fn report_unknown(&self, name: &[u8]) {
         self.router.path.state.refused.unknown(name);
     }

@@ -7,6 +7,7 @@ use isochrone_command::{KeyVersion, Level, RedisDatabase, Refusal};
 use isochrone_config::{Mode, NamespaceSpec, Retention};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros, lock};
 use isochrone_quorum::Revision;
+use isochrone_redis::internal::Property;
 use isochrone_redis::{Batch, Command, Effect, Entry, Keyspace, NotLoaded, Reply, ScanPage, Value};
 use isochrone_replica::internal::{after_collected, delete, deleted_unread, edit};
 use isochrone_replica::{EditStamp, Record, RedisObject};
@@ -89,11 +90,28 @@ impl<'a> LoadedKey<'a> {
 }
 
 /// The keyspace of a command with at most one key.
-struct SingleKey<'a, 'b>(Option<&'a mut LoadedKey<'b>>);
+struct SingleKey<'a, 'b> {
+    path: &'a RedisPath,
+    ns: &'a Namespace,
+    loaded: Option<&'a mut LoadedKey<'b>>,
+    now_ms: i64,
+}
 
 impl Keyspace for SingleKey<'_, '_> {
     fn entry(&mut self, key: &[u8]) -> Result<&mut Option<Entry>, NotLoaded> {
-        self.0.as_mut().filter(|loaded| loaded.key.as_bytes() == key).map(|loaded| &mut loaded.entry).ok_or(NotLoaded)
+        self.loaded.as_mut().filter(|loaded| loaded.key.as_bytes() == key).map(|loaded| &mut loaded.entry).ok_or(NotLoaded)
+    }
+
+    fn report_refusal(&self, command: &'static str, error: &str) {
+        self.path.state.refused.refuse(command, error);
+    }
+
+    fn report_claim(&self, key: &[u8]) {
+        self.path.record_claim(self.ns, key, self.now_ms);
+    }
+
+    fn report_removal(&self, key: &[u8]) {
+        self.path.state.lock_keys.record_removal(self.ns, key, self.now_ms);
     }
 
     fn load_bytes(&mut self, _: &[u8]) -> Result<(), NotLoaded> {
@@ -124,14 +142,15 @@ impl RedisPath {
     pub(crate) fn try_run(&self, database: &RedisDatabase, command: &Command, arguments: &[&[u8]]) -> Option<Reply> {
         let mut keys = command.keys(arguments);
         let (key, view) = (keys.next(), self.local.view.load());
-        let is_slow = keys.next().is_some() || command.is_script() || command.needs_strong_keys() || command.name() == "memory";
+        let is_slow = keys.next().is_some() || command.is_script() || command.needs_strong_keys() || command.has(Property::MeasuresRecord);
         if is_slow || !self.formats.allows_redis() || self.local.is_out_of_cluster() {
             return None;
         }
         let spec = view.namespace(key.map_or(&database.namespace, |key| database.namespace_of(key)))?;
         let (interpreter, limits) = (interpreter_for(&self.state.scripts).ok()?, self.limits(spec));
-        let run = |keyspace: &mut SingleKey<'_, '_>, now_ms| {
-            let mut batch = Batch::new(keyspace, &interpreter, &limits, now_ms, self.state.seed());
+        let run = |loaded: Option<&mut LoadedKey<'_>>, now_ms| {
+            let mut keyspace = SingleKey { path: self, ns: &spec.name, loaded, now_ms };
+            let mut batch = Batch::new(&mut keyspace, &interpreter, &limits, now_ms, self.state.seed());
             let reply = batch.run_resolved(command, arguments).ok()?;
             if batch.reply_bytes() > UNCHARGED_BYTES && !self.state.memory.has_room(batch.reply_bytes()) {
                 return None;
@@ -139,7 +158,7 @@ impl RedisPath {
             Some((reply, batch.commit().effects))
         };
         let Some(key) = key else {
-            return (!command.may_write()).then(|| run(&mut SingleKey(None), self.now_ms()))?.map(|(reply, _)| reply);
+            return (!command.may_write()).then(|| run(None, self.now_ms()))?.map(|(reply, _)| reply);
         };
         let mut loaded = LoadedKey::missing(spec, Key::long(key).ok()?);
         let needs_sync = command.may_write() && spec.keeping == Retention::Durable;
@@ -163,7 +182,7 @@ impl RedisPath {
         }
         let now = self.local.now();
         let now_ms = now.millis().cast_signed();
-        let (reply, effects) = run(&mut SingleKey(Some(&mut loaded)), now_ms)?;
+        let (reply, effects) = run(Some(&mut loaded), now_ms)?;
         if effects.iter().any(|(_, effect)| *effect != Effect::Expired) {
             self.writes.check_writable(&view, now).ok()?;
             let first = self.local.stamps.issue(now);

@@ -27,6 +27,7 @@ mod keyspace;
 mod listing;
 mod loading;
 mod local;
+mod lock_keys;
 mod messages;
 mod moved_homes;
 #[cfg(test)]
@@ -53,7 +54,7 @@ use isochrone_config::{ByteSize, NamespaceSpec};
 use isochrone_gossip::{Call, CallError, PeerBytes};
 use isochrone_ident::{Key, Namespace, NodeId, is_cache_database};
 use isochrone_placement::Placement;
-use isochrone_redis::{Limits, ScriptCache};
+use isochrone_redis::{Command, Limits, Reply, ScriptCache};
 use isochrone_replica::Session;
 use isochrone_store::Store;
 use serde::de::DeserializeOwned;
@@ -66,8 +67,10 @@ use self::hand_over::AwayHomes;
 use self::home_locks::GrantedLocks;
 use self::homes::RecentWrites;
 use self::listing::{LARGE_LISTINGS_MAX, ScanCursors};
+use self::lock_keys::LockKeys;
 use self::messages::RedisRequest;
 use self::publish::PeerQueues;
+use self::shape::command_of;
 use self::statistics::DatabaseCounts;
 use self::subscriptions::PeerSubscriptions;
 use self::views::CollectionViews;
@@ -123,6 +126,7 @@ pub(crate) struct RedisState {
     /// The latest placement whose moved homes have taken over.
     handed_over: ArcSwap<Placement>,
     queues: KeyQueues,
+    lock_keys: LockKeys,
     contended_slots: ContendedSlots,
     views: CollectionViews,
     recent_writes: RecentWrites,
@@ -154,6 +158,7 @@ impl RedisState {
             away: AwayHomes::default(),
             handed_over: ArcSwap::new(placement),
             queues: KeyQueues::default(),
+            lock_keys: LockKeys::default(),
             contended_slots: ContendedSlots::default(),
             views: CollectionViews::new(usize::try_from(view_bytes_max).unwrap_or(usize::MAX)),
             recent_writes: RecentWrites::default(),
@@ -189,7 +194,13 @@ impl RedisPath {
         limits
     }
 
-    fn now_ms(&self) -> i64 {
+    /// Refuses each of these commands (R11).
+    pub(crate) fn refuse<'a>(&self, commands: impl IntoIterator<Item = &'a Vec<Bytes>>, error: &str) -> Vec<Reply> {
+        let name = |arguments: &Vec<Bytes>| command_of(arguments).map_or("unknown", Command::name);
+        commands.into_iter().map(|arguments| self.state.refused.refuse(name(arguments), error)).collect()
+    }
+
+    pub(crate) fn now_ms(&self) -> i64 {
         self.local.now().millis().cast_signed()
     }
 

@@ -6,6 +6,11 @@ use bytes::Bytes;
 use isochrone_command::KeyVersion;
 use isochrone_ident::Key;
 use isochrone_redis::Command;
+use isochrone_redis::internal::Property;
+
+pub(super) fn command_of(arguments: &[Bytes]) -> Option<&'static Command> {
+    Command::named(arguments.first()?)
+}
 
 pub(super) fn borrowed(arguments: &[Bytes]) -> Vec<&[u8]> {
     arguments.iter().map(AsRef::as_ref).collect()
@@ -46,7 +51,7 @@ impl BatchShape {
             keys.extend(command.keys(&arguments).filter_map(|key| Key::long(key).ok()));
             shape.may_write |= command.may_write();
             shape.only_inspects &= command.only_inspects();
-            shape.ignores_strings &= command.only_inspects() && command.name() != "memory";
+            shape.ignores_strings &= command.only_inspects() && !command.has(Property::MeasuresRecord);
             shape.has_script |= command.is_script();
             shape.has_keyless |= command.keys(&arguments).next().is_none();
             shape.overwrites &= command.overwrites(&arguments);

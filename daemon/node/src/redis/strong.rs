@@ -10,14 +10,14 @@ use isochrone_command::{
     Condition, KeyRequirement, Level, Matcher, Object, Preconditions, ReadCommand, Refusal, TransactionAct, TransactionCommand,
     TransactionOp, WriteCommand, WriteOp,
 };
-use isochrone_ident::{Key, Namespace, WallMicros};
+use isochrone_ident::{Key, Namespace, Slot, WallMicros};
 use isochrone_quorum::KeyName;
 use isochrone_redis::{Effect, Value};
 use isochrone_replica::{Live, Record, Session, State};
 use tokio::time::Instant;
 
 use super::local::LoadedKey;
-use super::{RedisPath, records};
+use super::{BATCH_TIMEOUT, RedisPath, records};
 use crate::cluster::format::REDIS_LISTS;
 use crate::strong::journal::WriteSteps;
 
@@ -45,13 +45,20 @@ impl RedisPath {
     pub(super) async fn load_strong(&self, loaded: &mut LoadedKey<'_>, is_watched: bool, deadline: Instant) -> Result<(), Refusal> {
         let (ns, key) = (loaded.spec.name.clone(), loaded.key.clone());
         let command = ReadCommand { ns, key, level: Level::Strong, for_update: false, session: None, deadline };
-        let (served, revision) = Box::pin(self.strong_path.read_with_revision(loaded.spec, command, is_watched)).await?;
+        let read = Box::pin(self.strong_path.read_with_revision(loaded.spec, command, is_watched)).await;
+        let (served, revision) = read.map_err(|refusal| self.explain_timeout(refusal, &[loaded.slot]))?;
         // An older daemon may check the version, and has the same one for all missing keys.
         if served.object.is_none() && self.local.has_format(REDIS_LISTS) {
             loaded.missing_since = revision;
         }
         self.load_object(loaded, served.object);
         Ok(())
+    }
+
+    /// Rounds also time out if they keep losing to others, or start late. Only an unreachable majority is an outage.
+    fn explain_timeout(&self, refusal: Refusal, slots: &[Slot]) -> Refusal {
+        let has_majorities = slots.iter().all(|slot| self.strong_path.strong.quorum_timeout(*slot).is_some());
+        if has_majorities && matches!(refusal, Refusal::NoQuorum { .. }) { Refusal::DeadlineBefore } else { refusal }
     }
 
     /// Slows the writers of a key to the rate that it can take. Redis clients do not expect an error for writing too fast.
@@ -124,8 +131,14 @@ impl RedisPath {
             let demand = loaded.stored.map_or(KeyRequirement::Absent, |version| KeyRequirement::Version(Some(version)));
             conditions.extend(is_conditional.then_some(Condition { ns, key, demand }));
         }
+        let slots = Vec::from_iter(keys.iter().map(|(loaded, _)| loaded.slot));
+        // A write that the deadline cuts short has an unknown outcome.
+        let needed = slots.iter().filter_map(|slot| self.strong_path.strong.quorum_timeout(*slot)).max().unwrap_or_default();
+        if !writes.is_empty() && Instant::now() + (2 * needed).min(BATCH_TIMEOUT / 4) > deadline {
+            return Err(Refusal::DeadlineBefore);
+        }
         if keys.len() > 1 {
-            return self.transact(conditions, writes, deadline).await;
+            return self.transact(conditions, writes, deadline).await.map_err(|refusal| self.explain_timeout(refusal, &slots));
         }
         // One read is linearizable by itself.
         let Some((ns, key, op)) = writes.pop() else { return Ok(true) };
@@ -138,7 +151,8 @@ impl RedisPath {
         };
         match self.write_strong(ns, key, op, preconditions, steps, deadline).await {
             Err(Refusal::PreconditionFailed { .. } | Refusal::RingFull { .. }) => Ok(false),
-            written => written.map(|()| true),
+            Err(refusal) => Err(self.explain_timeout(refusal, &slots)),
+            Ok(()) => Ok(true),
         }
     }
 

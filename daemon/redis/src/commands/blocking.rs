@@ -10,14 +10,24 @@ use crate::failure::{Result, error};
 use crate::number::parse_bound;
 use crate::reply::Reply;
 
+/// What a blocking command takes.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum PopKind {
+    Element(End),
+    Elements,
+    Member,
+    Members,
+    /// An element, which it pushes to another list.
+    Move,
+}
+
 impl Command {
     /// For a blocking command, how long this call may wait. [`Duration::MAX`] is no limit.
     #[doc(hidden)]
     pub fn block_timeout(&self, arguments: &[&[u8]]) -> Option<Duration> {
-        match self.name {
-            _ if !self.name.starts_with('b') => None,
-            "blmpop" | "bzmpop" => parse_timeout(arguments.get(1)?).ok(),
-            _ => parse_timeout(arguments.last()?).ok(),
+        match self.pop? {
+            PopKind::Elements | PopKind::Members => parse_timeout(arguments.get(1)?).ok(),
+            PopKind::Element(_) | PopKind::Member | PopKind::Move => parse_timeout(arguments.last()?).ok(),
         }
     }
 }

@@ -8,7 +8,7 @@ use super::Arguments;
 use super::arguments::{Options, integer, owned};
 use crate::batch::Batch;
 use crate::effect::Effect;
-use crate::failure::{Result, SYNTAX, error};
+use crate::failure::{Failure, Result, SYNTAX, error};
 use crate::glob;
 use crate::reply::Reply;
 use crate::value::Table;
@@ -114,7 +114,7 @@ impl Sample {
     pub(super) fn parse(batch: &mut Batch<'_>, arguments: Arguments<'_>, values_keyword: &str) -> Result<Self> {
         let count = arguments.first().map(|count| integer(count)).transpose()?;
         if count.is_some_and(|count| count < 0 && count.unsigned_abs() > batch.limits.members as u64) {
-            return Err(format!("ERR value is out of range, must be at least -{}", batch.limits.members).into());
+            return Err(Failure::Limit(format!("value is out of range, must be at least -{}", batch.limits.members)));
         }
         let mut options = Options(arguments.get(1..).unwrap_or_default());
         let with_values = options.flag(values_keyword);

@@ -5,7 +5,7 @@ use super::arguments::{Options, integer, is};
 use super::collection::{ScanOptions, parse_cursor, scan_reply};
 use crate::batch::Batch;
 use crate::effect::Effect;
-use crate::failure::{Result, SYNTAX, error, wrong_arity};
+use crate::failure::{Failure, Result, SYNTAX, error, wrong_arity};
 use crate::glob;
 use crate::reply::Reply;
 use crate::value::Value;
@@ -44,7 +44,7 @@ pub(super) fn copy(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Re
             replace = true;
         } else {
             integer(options.value("db").ok_or(SYNTAX)?)?;
-            return Err(error("ERR the DB option of COPY is not supported"));
+            return Err(batch.refuse("copy", "LIMIT the DB option of COPY is not supported".to_owned()));
         }
     }
     if arguments[1] == arguments[2] {
@@ -93,7 +93,7 @@ pub(super) fn randomkey(batch: &mut Batch<'_>, _: Arguments<'_>) -> Result<Reply
 pub(super) fn keys(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
     match list(batch, 0, &ScanOptions { pattern: glob::checked(arguments[1])?, count: usize::MAX, type_name: None })? {
         (0, keys) => Ok(Reply::Array(keys)),
-        _ => Err(format!("ERR KEYS would examine more than {} keys; use SCAN", batch.limits.listed_keys).into()),
+        _ => Err(Failure::Limit(format!("KEYS would examine more than {} keys; use SCAN", batch.limits.listed_keys))),
     }
 }
 

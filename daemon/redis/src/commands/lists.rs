@@ -11,7 +11,7 @@ use crate::effect::Effect;
 use crate::failure::{Result, SYNTAX, error, wrong_arity};
 use crate::reply::Reply;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
     Left,
     Right,

@@ -3,13 +3,16 @@
 //! Redis reports the first fault that it finds, so the order in which a command checks its arguments and keys is part of its contract.
 
 pub(crate) mod arguments;
+mod bit_fields;
 mod blocking;
 mod collection;
 mod expiry;
 mod hashes;
 mod keys;
 mod lists;
+pub(crate) mod properties;
 mod server;
+pub(crate) mod server_table;
 mod sets;
 mod sorted_set_algebra;
 mod sorted_set_ranges;
@@ -18,6 +21,8 @@ mod strings;
 mod table;
 pub(crate) mod unsupported;
 
+use self::blocking::PopKind;
+use self::properties::{Properties, Property};
 use crate::batch::Batch;
 use crate::failure::{Result, excerpt, wrong_arity};
 use crate::number::parse_integer;
@@ -37,8 +42,9 @@ pub struct Command {
     arity: i8,
     access: Access,
     keys: Keys,
-    /// Whether its keys must be strong: it works on lists, or blocks.
-    needs_strong_keys: bool,
+    properties: Properties,
+    /// Set if it blocks.
+    pop: Option<PopKind>,
     handler: Handler,
 }
 
@@ -109,30 +115,42 @@ impl Command {
         matches!(self.access, Access::Script { .. })
     }
 
-    pub(crate) fn is_allowed_in_scripts(&self) -> bool {
-        !self.is_script() && !matches!(self.name, "blpop" | "brpop" | "brpoplpush" | "blmove" | "bzpopmin" | "bzpopmax")
+    #[doc(hidden)]
+    pub const fn has(&self, property: Property) -> bool {
+        self.properties.has(property)
+    }
+
+    #[doc(hidden)]
+    pub fn is_publish(&self) -> bool {
+        self.access == Access::Publish
+    }
+
+    /// Whether this call writes only what does not exist yet.
+    pub(crate) fn is_only_if_missing(&self, arguments: &[&[u8]]) -> bool {
+        let has_option = || arguments.iter().skip(3).any(|option| arguments::is(option, "nx"));
+        self.has(Property::OnlyIfMissing) || (self.has(Property::HasSetOptions) && has_option())
     }
 
     /// Whether it fails on eventual keys.
     #[doc(hidden)]
     pub fn needs_strong_keys(&self) -> bool {
-        self.needs_strong_keys
+        self.has(Property::NeedsStrongKeys)
     }
 
     /// Whether this call sets its keys without looking at them, so that its reply and effects do not depend on what they hold.
     pub fn overwrites(&self, arguments: &[&[u8]]) -> bool {
         let reads_key = |option: &&[u8]| ["nx", "xx", "get", "keepttl"].iter().any(|keyword| arguments::is(option, keyword));
-        matches!(self.name, "setex" | "psetex" | "mset") || (self.name == "set" && !arguments.iter().skip(3).any(reads_key))
+        self.has(Property::Overwrites) || (self.has(Property::HasSetOptions) && !arguments.iter().skip(3).any(reads_key))
     }
 
     /// Whether it only inspects its keys, and so does not protect them from eviction. Redis looks those up with `LOOKUP_NOTOUCH`.
     pub fn only_inspects(&self) -> bool {
-        matches!(self.name, "exists" | "memory" | "type" | "ttl" | "pttl" | "expiretime" | "pexpiretime")
+        self.has(Property::OnlyInspects)
     }
 
     /// Whether it deletes its keys whatever they hold.
     pub fn deletes(&self) -> bool {
-        matches!(self.name, "del" | "unlink")
+        self.has(Property::Deletes)
     }
 
     /// The first key, the last key and the step between keys, as `COMMAND` reports them. Keys after a count are not included.
@@ -180,7 +198,8 @@ impl Command {
     }
 
     pub(crate) fn run(&self, batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-        if self.needs_strong_keys {
+        batch.progress.is_only_if_missing = self.is_only_if_missing(arguments);
+        if self.needs_strong_keys() {
             self.keys(arguments).try_for_each(|key| batch.require_strong(self.name, key))?;
         }
         (self.handler)(batch, arguments)

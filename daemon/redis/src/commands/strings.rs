@@ -25,7 +25,7 @@ fn put(batch: &mut Batch<'_>, key: &[u8], value: Bytes, expires_at_ms: Option<i6
     batch.write(key, Effect::Replace(Entry { value: Value::String(value), expires_at_ms }))
 }
 
-fn put_keeping_expiry(batch: &mut Batch<'_>, key: &[u8], value: Bytes) -> Result<()> {
+pub(super) fn put_keeping_expiry(batch: &mut Batch<'_>, key: &[u8], value: Bytes) -> Result<()> {
     let expires_at_ms = batch.get(key)?.and_then(|entry| entry.expires_at_ms);
     put(batch, key, value, expires_at_ms)
 }

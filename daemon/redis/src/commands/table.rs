@@ -1,9 +1,16 @@
 //! The list of commands.
 
 use super::Access::{self, Publish, Read, Script, Write};
+use super::blocking::PopKind;
+use super::lists::End;
+use super::properties::Properties;
+use super::properties::Property::{
+    self, AddsToIndex, Deletes, ForSubscribers, HasSetOptions, MeasuresRecord, NeedsNoDatabase, NeedsStrongKeys, NotInScripts,
+    OnlyIfMissing, OnlyInspects, Overwrites, WritesEntry,
+};
 use super::{
-    Command, Handler, Keys, blocking, expiry, hashes, keys, lists, server, sets, sorted_set_algebra, sorted_set_ranges, sorted_sets,
-    strings,
+    Command, Handler, Keys, bit_fields, blocking, expiry, hashes, keys, lists, server, sets, sorted_set_algebra, sorted_set_ranges,
+    sorted_sets, strings,
 };
 use crate::script;
 
@@ -14,13 +21,24 @@ const fn command(name: &'static str, arity: i8, access: Access, keys: Keys, hand
         arity,
         access,
         keys,
-        needs_strong_keys: false,
+        properties: Properties::NONE,
+        pop: None,
         handler,
     }
 }
 
 const fn strong(name: &'static str, arity: i8, access: Access, keys: Keys, handler: Handler) -> Command {
-    Command { needs_strong_keys: true, ..command(name, arity, access, keys, handler) }
+    command(name, arity, access, keys, handler).with(&[NeedsStrongKeys])
+}
+
+impl Command {
+    const fn with(self, added: &[Property]) -> Self {
+        Self { properties: self.properties.with(added), ..self }
+    }
+
+    const fn blocks(self, pop: PopKind) -> Self {
+        Self { pop: Some(pop), ..self }
+    }
 }
 
 /// A name in lower case as a number that sorts like it, and is much cheaper to compare.
@@ -36,33 +54,35 @@ pub(super) const fn sort_key(mut name: &[u8]) -> Option<u128> {
 /// Sorted by name, for binary search.
 pub(super) static COMMANDS: &[Command] = &[
     command("append", 3, Write, Keys::First, strings::append),
-    strong("blmove", 6, Write, Keys::FirstTwo, blocking::blmove),
-    strong("blmpop", -5, Write, Keys::Counted(2), blocking::blmpop),
-    strong("blpop", -3, Write, Keys::AllButLast, blocking::blpop),
-    strong("brpop", -3, Write, Keys::AllButLast, blocking::brpop),
-    strong("brpoplpush", 4, Write, Keys::FirstTwo, blocking::brpoplpush),
-    strong("bzmpop", -5, Write, Keys::Counted(2), blocking::bzmpop),
-    strong("bzpopmax", -3, Write, Keys::AllButLast, blocking::bzpopmax),
-    strong("bzpopmin", -3, Write, Keys::AllButLast, blocking::bzpopmin),
+    command("bitfield", -2, Write, Keys::First, bit_fields::bitfield),
+    command("bitfield_ro", -2, Read, Keys::First, bit_fields::bitfield_ro),
+    strong("blmove", 6, Write, Keys::FirstTwo, blocking::blmove).blocks(PopKind::Move).with(&[NotInScripts]),
+    strong("blmpop", -5, Write, Keys::Counted(2), blocking::blmpop).blocks(PopKind::Elements),
+    strong("blpop", -3, Write, Keys::AllButLast, blocking::blpop).blocks(PopKind::Element(End::Left)).with(&[NotInScripts]),
+    strong("brpop", -3, Write, Keys::AllButLast, blocking::brpop).blocks(PopKind::Element(End::Right)).with(&[NotInScripts]),
+    strong("brpoplpush", 4, Write, Keys::FirstTwo, blocking::brpoplpush).blocks(PopKind::Move).with(&[NotInScripts]),
+    strong("bzmpop", -5, Write, Keys::Counted(2), blocking::bzmpop).blocks(PopKind::Members),
+    strong("bzpopmax", -3, Write, Keys::AllButLast, blocking::bzpopmax).blocks(PopKind::Member).with(&[NotInScripts]),
+    strong("bzpopmin", -3, Write, Keys::AllButLast, blocking::bzpopmin).blocks(PopKind::Member).with(&[NotInScripts]),
     command("copy", -3, Write, Keys::FirstTwo, keys::copy),
     command("dbsize", 1, Read, Keys::None, keys::dbsize),
     command("decr", 2, Write, Keys::First, strings::decr),
     command("decrby", 3, Write, Keys::First, strings::decrby),
-    command("del", -2, Write, Keys::All, keys::del),
-    command("echo", 2, Read, Keys::None, server::echo),
-    command("eval", -3, Script { writes: true }, Keys::Counted(2), script::eval),
-    command("eval_ro", -3, Script { writes: false }, Keys::Counted(2), script::eval_ro),
-    command("evalsha", -3, Script { writes: true }, Keys::Counted(2), script::evalsha),
-    command("evalsha_ro", -3, Script { writes: false }, Keys::Counted(2), script::evalsha_ro),
-    command("exists", -2, Read, Keys::All, keys::exists),
+    command("del", -2, Write, Keys::All, keys::del).with(&[Deletes]),
+    command("echo", 2, Read, Keys::None, server::echo).with(&[NeedsNoDatabase]),
+    command("eval", -3, Script { writes: true }, Keys::Counted(2), script::eval).with(&[NotInScripts]),
+    command("eval_ro", -3, Script { writes: false }, Keys::Counted(2), script::eval_ro).with(&[NotInScripts]),
+    command("evalsha", -3, Script { writes: true }, Keys::Counted(2), script::evalsha).with(&[NotInScripts]),
+    command("evalsha_ro", -3, Script { writes: false }, Keys::Counted(2), script::evalsha_ro).with(&[NotInScripts]),
+    command("exists", -2, Read, Keys::All, keys::exists).with(&[OnlyInspects]),
     command("expire", -3, Write, Keys::First, expiry::expire),
     command("expireat", -3, Write, Keys::First, expiry::expireat),
-    command("expiretime", 2, Read, Keys::First, expiry::expiretime),
+    command("expiretime", 2, Read, Keys::First, expiry::expiretime).with(&[OnlyInspects]),
     command("get", 2, Read, Keys::First, strings::get),
     command("getdel", 2, Write, Keys::First, strings::getdel),
     command("getex", -2, Write, Keys::First, strings::getex),
     command("getrange", 4, Read, Keys::First, strings::getrange),
-    command("getset", 3, Write, Keys::First, strings::getset),
+    command("getset", 3, Write, Keys::First, strings::getset).with(&[WritesEntry]),
     command("hdel", -3, Write, Keys::First, hashes::hdel),
     command("hexists", 3, Read, Keys::First, hashes::hexists),
     command("hget", 3, Read, Keys::First, hashes::hget),
@@ -72,11 +92,11 @@ pub(super) static COMMANDS: &[Command] = &[
     command("hkeys", 2, Read, Keys::First, hashes::hkeys),
     command("hlen", 2, Read, Keys::First, hashes::hlen),
     command("hmget", -3, Read, Keys::First, hashes::hmget),
-    command("hmset", -4, Write, Keys::First, hashes::hmset),
+    command("hmset", -4, Write, Keys::First, hashes::hmset).with(&[WritesEntry]),
     command("hrandfield", -2, Read, Keys::First, hashes::hrandfield),
     command("hscan", -3, Read, Keys::First, hashes::hscan),
-    command("hset", -4, Write, Keys::First, hashes::hset),
-    command("hsetnx", 4, Write, Keys::First, hashes::hsetnx),
+    command("hset", -4, Write, Keys::First, hashes::hset).with(&[WritesEntry]),
+    command("hsetnx", 4, Write, Keys::First, hashes::hsetnx).with(&[WritesEntry, OnlyIfMissing]),
     command("hstrlen", 3, Read, Keys::First, hashes::hstrlen),
     command("hvals", 2, Read, Keys::First, hashes::hvals),
     command("incr", 2, Write, Keys::First, strings::incr),
@@ -96,17 +116,17 @@ pub(super) static COMMANDS: &[Command] = &[
     strong("lrem", 4, Write, Keys::First, lists::lrem),
     strong("lset", 4, Write, Keys::First, lists::lset),
     strong("ltrim", 4, Write, Keys::First, lists::ltrim),
-    command("memory", -2, Read, Keys::Second, keys::memory),
+    command("memory", -2, Read, Keys::Second, keys::memory).with(&[OnlyInspects, MeasuresRecord]),
     command("mget", -2, Read, Keys::All, strings::mget),
-    command("mset", -3, Write, Keys::Alternating, strings::mset),
-    command("msetnx", -3, Write, Keys::Alternating, strings::msetnx),
+    command("mset", -3, Write, Keys::Alternating, strings::mset).with(&[Overwrites, WritesEntry]),
+    command("msetnx", -3, Write, Keys::Alternating, strings::msetnx).with(&[WritesEntry, OnlyIfMissing]),
     command("persist", 2, Write, Keys::First, expiry::persist),
     command("pexpire", -3, Write, Keys::First, expiry::pexpire),
     command("pexpireat", -3, Write, Keys::First, expiry::pexpireat),
-    command("pexpiretime", 2, Read, Keys::First, expiry::pexpiretime),
-    command("ping", -1, Read, Keys::None, server::ping),
-    command("psetex", 4, Write, Keys::First, strings::psetex),
-    command("pttl", 2, Read, Keys::First, expiry::pttl),
+    command("pexpiretime", 2, Read, Keys::First, expiry::pexpiretime).with(&[OnlyInspects]),
+    command("ping", -1, Read, Keys::None, server::ping).with(&[NeedsNoDatabase, ForSubscribers]),
+    command("psetex", 4, Write, Keys::First, strings::psetex).with(&[Overwrites, WritesEntry]),
+    command("pttl", 2, Read, Keys::First, expiry::pttl).with(&[OnlyInspects]),
     command("publish", 3, Publish, Keys::None, server::publish),
     command("randomkey", 1, Read, Keys::None, keys::randomkey),
     command("rename", 3, Write, Keys::FirstTwo, keys::rename),
@@ -115,15 +135,15 @@ pub(super) static COMMANDS: &[Command] = &[
     strong("rpoplpush", 3, Write, Keys::FirstTwo, lists::rpoplpush),
     strong("rpush", -3, Write, Keys::First, lists::rpush),
     strong("rpushx", -3, Write, Keys::First, lists::rpushx),
-    command("sadd", -3, Write, Keys::First, sets::sadd),
+    command("sadd", -3, Write, Keys::First, sets::sadd).with(&[AddsToIndex]),
     command("scan", -2, Read, Keys::None, keys::scan),
     command("scard", 2, Read, Keys::First, sets::scard),
-    command("script", -2, Script { writes: false }, Keys::None, script::script),
+    command("script", -2, Script { writes: false }, Keys::None, script::script).with(&[NotInScripts]),
     command("sdiff", -2, Read, Keys::All, sets::sdiff),
     command("sdiffstore", -3, Write, Keys::All, sets::sdiffstore),
-    command("set", -3, Write, Keys::First, strings::set),
-    command("setex", 4, Write, Keys::First, strings::setex),
-    command("setnx", 3, Write, Keys::First, strings::msetnx),
+    command("set", -3, Write, Keys::First, strings::set).with(&[HasSetOptions, WritesEntry]),
+    command("setex", 4, Write, Keys::First, strings::setex).with(&[Overwrites, WritesEntry]),
+    command("setnx", 3, Write, Keys::First, strings::msetnx).with(&[WritesEntry, OnlyIfMissing]),
     command("setrange", 4, Write, Keys::First, strings::setrange),
     command("sinter", -2, Read, Keys::All, sets::sinter),
     command("sintercard", -3, Read, Keys::Counted(1), sets::sintercard),
@@ -140,17 +160,17 @@ pub(super) static COMMANDS: &[Command] = &[
     command("substr", 4, Read, Keys::First, strings::getrange),
     command("sunion", -2, Read, Keys::All, sets::sunion),
     command("sunionstore", -3, Write, Keys::All, sets::sunionstore),
-    command("time", 1, Read, Keys::None, server::time),
+    command("time", 1, Read, Keys::None, server::time).with(&[NeedsNoDatabase]),
     command("touch", -2, Read, Keys::All, keys::exists),
-    command("ttl", 2, Read, Keys::First, expiry::ttl),
-    command("type", 2, Read, Keys::First, keys::type_of),
-    command("unlink", -2, Write, Keys::All, keys::del),
-    command("zadd", -4, Write, Keys::First, sorted_sets::zadd),
+    command("ttl", 2, Read, Keys::First, expiry::ttl).with(&[OnlyInspects]),
+    command("type", 2, Read, Keys::First, keys::type_of).with(&[OnlyInspects]),
+    command("unlink", -2, Write, Keys::All, keys::del).with(&[Deletes]),
+    command("zadd", -4, Write, Keys::First, sorted_sets::zadd).with(&[AddsToIndex]),
     command("zcard", 2, Read, Keys::First, sorted_sets::zcard),
     command("zcount", 4, Read, Keys::First, sorted_set_ranges::zcount),
     command("zdiff", -3, Read, Keys::Counted(1), sorted_set_algebra::zdiff),
     command("zdiffstore", -4, Write, Keys::FirstAndCounted, sorted_set_algebra::zdiffstore),
-    command("zincrby", 4, Write, Keys::First, sorted_sets::zincrby),
+    command("zincrby", 4, Write, Keys::First, sorted_sets::zincrby).with(&[AddsToIndex]),
     command("zinter", -3, Read, Keys::Counted(1), sorted_set_algebra::zinter),
     command("zintercard", -3, Read, Keys::Counted(1), sorted_set_algebra::zintercard),
     command("zinterstore", -4, Write, Keys::FirstAndCounted, sorted_set_algebra::zinterstore),

@@ -104,7 +104,7 @@ impl Budget {
     }
 
     fn exceeded(&self, limit: &str) -> mlua::Error {
-        self.stop(Failure::Fatal(format!("ERR the script exceeded the limit of {limit}, and none of its writes were applied")))
+        self.stop(Failure::Fatal(format!("LIMIT the script exceeded the limit of {limit}, and none of its writes were applied")))
     }
 
     /// Returns the error that unwinds the script. The sandbox's `pcall` passes it on.

@@ -17,6 +17,7 @@ use super::convert::{self, ReplyBuilder};
 use super::read_ahead::ReadAhead;
 use super::sandbox::{Sandbox, is_out_of_memory, message_of};
 use crate::batch::Batch;
+use crate::commands::properties::Property;
 use crate::commands::{Arguments, Command, unsupported};
 use crate::failure::{Failure, Result, error};
 use crate::limits::Limits;
@@ -164,7 +165,7 @@ fn run_for_script(batch: &mut Batch<'_>, arguments: Arguments<'_>, read_only: bo
     let Some(command) = Command::named(name) else { return Err(unsupported::in_script(batch, name)) };
     if !command.accepts(arguments.len()) {
         Err(error("ERR Wrong number of args calling Redis command from script"))
-    } else if !command.is_allowed_in_scripts() {
+    } else if command.has(Property::NotInScripts) {
         Err(unsupported::NOT_IN_SCRIPTS)
     } else if read_only && command.may_write() {
         Err(error("ERR Write commands are not allowed from read-only scripts."))

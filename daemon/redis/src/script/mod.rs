@@ -23,7 +23,7 @@ use self::cache::digest_of;
 use crate::batch::Batch;
 use crate::commands::Arguments;
 use crate::commands::arguments::{Options, integer, is};
-use crate::failure::{Result, error, excerpt, wrong_arity};
+use crate::failure::{Failure, Result, error, excerpt, wrong_arity};
 use crate::reply::Reply;
 
 /// One execution of a script.
@@ -68,7 +68,7 @@ fn run(batch: &mut Batch<'_>, arguments: Arguments<'_>, resolve: Resolver, read_
 
 fn load(batch: &Batch<'_>, source: &[u8]) -> Result<(String, Bytes)> {
     if source.len() > batch.limits.script_bytes {
-        return Err(format!("ERR script exceeds the limit of {} bytes", batch.limits.script_bytes).into());
+        return Err(Failure::Limit(format!("script exceeds the limit of {} bytes", batch.limits.script_bytes)));
     }
     let digest = digest_of(source);
     batch.interpreter.check_syntax(&digest, split_shebang(source)?.0, batch.limits)?;

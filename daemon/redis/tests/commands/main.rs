@@ -119,7 +119,7 @@ fn a_command_that_exceeds_a_limit_names_it_and_changes_nothing() {
         ("keys *", "more than 2 keys; use SCAN"),
     ] {
         let reply = database.call(line);
-        assert!(reply.starts_with("-ERR") && reply.contains(message), "{line}: {reply}");
+        assert!(reply.starts_with("-LIMIT") && reply.contains(message), "{line}: {reply}");
         assert_eq!(database.replica, before, "{line}");
     }
     database.limits.members = 0;

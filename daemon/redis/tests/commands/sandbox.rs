@@ -32,7 +32,7 @@ fn assert_stopped(database: &mut Database, script: &str, limit: &str) {
     let before = database.replica.clone();
     let writes = "redis.call('hset', 'hash', 'new', 2) redis.call('hdel', 'hash', 'old', 'new') redis.call('publish', 'a', 'b')";
     let reply = database.text(eval(&format!("{writes} {script}"), &[]));
-    assert!(reply.starts_with("-ERR") && reply.contains(limit), "{script}: {reply}");
+    assert!(reply.starts_with("-LIMIT") && reply.contains(limit), "{script}: {reply}");
     assert_eq!((&database.replica, database.last_outcome.messages.len()), (&before, 0), "{script}");
     assert_eq!(database.text(eval("return #string.rep('x', 100000)", &[])), ":100000", "after {script}");
 }

@@ -12,7 +12,8 @@ pub(crate) const TEMPLATES: &str = "
     append STR V; decr STR; decrby STR INT; get STR; getdel STR; getex STR [persist|ex,TTL|px,TTL|exat,AT|pxat,MSAT]; getrange STR I I;
     substr STR I I; getset STR V; incr STR; incrby STR INT; incrbyfloat STR FLOAT; mget K [K]; mset STR V [STR,V]; msetnx STR V [STR,V];
     psetex STR TTL V; setex STR TTL V; set STR V [nx|xx|get|keepttl|ex,TTL|px,TTL|exat,AT|pxat,MSAT]; set STR INT; set STR FLOAT;
-    setnx STR V; setrange STR I V; strlen STR;
+    setnx STR V; setrange STR I V; strlen STR; bitfield_ro STR [get,BITS,BIT|overflow,OVER|set,u8,0,1];
+    bitfield STR [overflow,OVER] set BITS BIT SMALL [get,BITS,BIT|incrby,BITS,BIT,SMALL]; bitfield STR [overflow,OVER|incrby,BITS,BIT,SMALL];
 
     copy K K [replace]; dbsize; del K [K]; unlink K; exists K [K]; touch K [K]; keys GLOB; randomkey; rename K K; renamenx K K; type K;
     scan 0 [match,GLOB|type,zset|type,STRING|type,list] count 1000; expire K TTL [nx|xx|gt|lt]; pexpire K TTL [nx|xx|gt|lt];
@@ -103,6 +104,10 @@ fn expand(token: &str, random: &mut StdRng) -> Vec<u8> {
         "SET" => pick(&KEYS[4..7], random),
         "ZSET" => pick(&KEYS[7..9], random),
         "LIST" => pick(&KEYS[9..11], random),
+        "BITS" => one_of("u1 u4 u8 u16 u63 i1 i5 i8 i63 i64 i64 u64", random),
+        "BIT" => one_of("0 0 0 3 13 100 #0 #1 #2 -1 4294967296", random),
+        "OVER" => one_of("wrap SAT fail", random),
+        "SMALL" => one_of("0 1 -1 15 -16 127 255 -129 70000 4000000000000000000 -4000000000000000000", random),
         "END" => one_of("left RIGHT", random),
         "WAIT" => one_of("0 1 0.5 0.5 -1 x", random),
         "K" => pick(&KEYS, random),

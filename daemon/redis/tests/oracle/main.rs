@@ -73,7 +73,8 @@ fn compare_generated(pair: &mut Pair, seed: u64, steps: usize) -> BTreeSet<Strin
         commands.retain(|command| !is_known_difference(pair, command));
         // Outside a transaction it would wait.
         if let [only] = &commands[..]
-            && Command::named(&only[0]).is_some_and(|command| command.name().starts_with('b') && command.accepts(only.len()))
+            && Command::named(&only[0])
+                .is_some_and(|command| command.needs_strong_keys() && command.name().starts_with('b') && command.accepts(only.len()))
         {
             commands.insert(0, words("ping"));
         }

@@ -6,7 +6,7 @@
 #![allow(missing_docs, reason = "the fields without a comment are named for what they hold")]
 
 use bytes::Bytes;
-use isochrone_command::internal::RefusedCommand;
+use isochrone_command::internal::{LockPatterns, RefusedCommand};
 use isochrone_node::SigningState;
 use serde::{Deserialize, Serialize};
 
@@ -79,8 +79,9 @@ pub struct DaemonReport {
     /// How many names get their certificate from ACME.
     pub acme_names: usize,
     pub certificate_problems: Vec<CertificateProblem>,
-    /// The Redis commands that clients have called and Isochrone lacks.
+    /// The Redis commands that clients were refused.
     pub refused_commands: Vec<RefusedCommand>,
+    pub lock_patterns: Vec<LockPatterns>,
 }
 
 /// The cluster's last backup.

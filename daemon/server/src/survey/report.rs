@@ -55,6 +55,7 @@ impl DaemonSurvey {
             region_cache_bytes,
             certificate_problems,
             refused_commands: isochrone_command::RedisBackend::refused_commands(node).list(),
+            lock_patterns: isochrone_command::RedisBackend::lock_patterns(node),
             brief: self.summary(),
             level: level.to_owned(),
             sentence: health.sentence,
