@@ -14,6 +14,7 @@ use isochrone_command::{
 use isochrone_command::{Channels, KeyVersion, RedisBatch, RedisDatabase, ReplyBudget, SubscriptionKind, WatchReceiver};
 use isochrone_config::Mode;
 use isochrone_ident::{Key, Namespace};
+use isochrone_redis::internal::{CommandResult, NoticeLevel};
 use isochrone_redis::{Command, Reply};
 
 use crate::components::Node;
@@ -158,7 +159,24 @@ impl isochrone_command::RedisBackend for Node {
     }
 
     fn try_run(&self, database: &RedisDatabase, command: &Command, arguments: &[&[u8]]) -> Option<Reply> {
-        self.components.redis.try_run(database, command, arguments)
+        self.try_run_with(database, command, arguments, NoticeLevel::Messages).map(|result| result.reply)
+    }
+
+    fn try_run_with(&self, database: &RedisDatabase, command: &Command, arguments: &[&[u8]], level: NoticeLevel) -> Option<CommandResult> {
+        self.components.redis.try_run(database, command, arguments, level)
+    }
+
+    fn publish(&self, ns: &Namespace, channel: Bytes, payload: Bytes) {
+        self.components.redis.publish(ns, channel, payload);
+    }
+
+    fn can_block_on(&self, database: &RedisDatabase, keys: &[Key]) -> bool {
+        self.components.redis.can_block_on(database, keys)
+    }
+
+    fn quorum_write_time(&self, database: &RedisDatabase, key: &[u8]) -> Result<std::time::Duration, Refusal> {
+        let slot = crate::cluster::view::ClusterView::slot(database.namespace_of(key), key);
+        self.components.redis.quorum_write_time(slot).ok_or(Refusal::NoQuorum { detail: "too few of them respond".into() })
     }
 
     fn prefetch(&self, database: &RedisDatabase, keys: &[&[u8]]) {
@@ -166,11 +184,16 @@ impl isochrone_command::RedisBackend for Node {
     }
 
     fn run(&self, mut batch: RedisBatch) -> BoxFuture<'_, Result<Option<Vec<Reply>>, Refusal>> {
+        let redis = &self.components.redis;
+        let run_and_publish = move |batch: RedisBatch| async move {
+            let database = Arc::clone(&batch.database);
+            Ok(self.run_some(batch).await?.map(|results| redis.publish_all(&database, results)))
+        };
         if batch.is_transaction {
-            return self.run_some(batch);
+            return Box::pin(run_and_publish(batch));
         }
         Box::pin(async move {
-            let Some(mut replies) = self.run_some(batch.clone()).await? else { return Ok(None) };
+            let Some(mut replies) = run_and_publish(batch.clone()).await? else { return Ok(None) };
             let mut budget = ReplyBudget::default();
             let mut last = 0;
             batch.watched.clear();
@@ -181,7 +204,7 @@ impl isochrone_command::RedisBackend for Node {
                 let error = match budget.error() {
                     _ if batch.commands.is_empty() => return Ok(Some(replies)),
                     Some(error) => error,
-                    None => match self.run_some(batch.clone()).await {
+                    None => match run_and_publish(batch.clone()).await {
                         Ok(more) => {
                             replies.extend(more.unwrap_or_default());
                             continue;
@@ -189,12 +212,12 @@ impl isochrone_command::RedisBackend for Node {
                         Err(refusal) => refusal.to_redis_error(),
                     },
                 };
-                replies.extend(self.components.redis.refuse(&batch.commands, &error));
+                replies.extend(redis.refuse(&batch.commands, &error).into_iter().map(|result| result.reply));
             }
         })
     }
 
-    fn run_some(&self, batch: RedisBatch) -> BoxFuture<'_, Result<Option<Vec<Reply>>, Refusal>> {
+    fn run_some(&self, batch: RedisBatch) -> BoxFuture<'_, Result<Option<Vec<CommandResult>>, Refusal>> {
         Box::pin(self.components.redis.run(batch))
     }
 

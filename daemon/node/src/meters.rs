@@ -10,6 +10,10 @@ pub fn describe() {
     super::watch::describe();
     describe_gauge!("isochrone_build_info", "Always 1, with the labels `version` and `commit`");
     describe_counter!(
+        "isochrone_redis_messages_unordered_total",
+        "Published messages that were delivered although earlier writes had not arrived in time"
+    );
+    describe_counter!(
         "isochrone_redis_messages_dropped_total",
         "Published messages that were not sent to a peer: it was unreachable or too slow"
     );

@@ -367,6 +367,8 @@ pub enum Mutation {
     ForgetStableTime,
     /// R2: a former replica merges its old copy of a key with the one that it fetches.
     KeepOutdatedParts,
+    /// R13: a message is delivered as soon as it arrives.
+    MessageBeforeWrites,
 }
 
 impl Mutation {

@@ -142,8 +142,8 @@ impl Service for PeerRouter {
             Ok(components) if service == wire::WATCH => {
                 tokio::spawn(Arc::clone(&components.watching).serve_change_stream(from, channel));
             }
-            Ok(components) if service == wire::REDIS => {
-                tokio::spawn(Arc::clone(&components.redis).receive_published(channel));
+            Ok(components) if service == wire::REDIS || service == wire::MESSAGES => {
+                tokio::spawn(Arc::clone(&components.redis).receive_published(service, channel));
             }
             Ok(components) if service == wire::SUBSCRIPTIONS => {
                 tokio::spawn(Arc::clone(&components.redis).receive_subscriptions(from.node, channel));

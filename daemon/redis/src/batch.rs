@@ -11,6 +11,7 @@ use crate::effect::{Effect, Undo};
 use crate::failure::{Failure, Result, WRONG_TYPE, excerpt};
 use crate::keyspace::{Keyspace, NotLoaded};
 use crate::limits::Limits;
+use crate::notice::{CommandResult, Notice, NoticeLevel};
 use crate::reply::Reply;
 use crate::script::{Interpreter, RunningScript};
 use crate::value::{Entry, Hash, List, Set, SortedSet, Value};
@@ -52,6 +53,12 @@ pub struct BatchProgress {
     recorded_bytes: usize,
     reply_bytes: usize,
     pub(crate) can_suspend: bool,
+    notice_level: NoticeLevel,
+    /// Those of the running command.
+    notices: Vec<Notice>,
+    read_notice_bytes: usize,
+    /// Whether the running command only reads.
+    pub(crate) is_read_only: bool,
     /// Whether the running command writes only what does not exist yet.
     pub(crate) is_only_if_missing: bool,
     /// The hash of the key that the running script has read last.
@@ -89,7 +96,7 @@ impl BatchProgress {
 
     /// The memory of its effects, its replies and its script.
     pub fn memory_bytes(&self) -> usize {
-        self.recorded_bytes + self.reply_bytes + self.script.as_ref().map_or(0, |script| script.memory_bytes())
+        self.recorded_bytes + self.reply_bytes + self.read_notice_bytes + self.script.as_ref().map_or(0, |script| script.memory_bytes())
     }
 }
 
@@ -97,6 +104,7 @@ impl BatchProgress {
 struct Savepoint {
     effects: usize,
     messages: usize,
+    notices: usize,
     recorded_bytes: usize,
 }
 
@@ -164,6 +172,18 @@ impl<'a> Batch<'a> {
         }
     }
 
+    /// Selects the notices that the following commands record.
+    #[doc(hidden)]
+    pub fn set_notice_level(&mut self, level: NoticeLevel) {
+        self.progress.notice_level = level;
+    }
+
+    /// Adds its notices to the reply of the command that has just run.
+    #[doc(hidden)]
+    pub fn result_of(&mut self, reply: Reply) -> CommandResult {
+        CommandResult { reply, notices: std::mem::take(&mut self.progress.notices) }
+    }
+
     /// An upper bound on the encoded size of the successful commands' replies.
     pub fn reply_bytes(&self) -> usize {
         self.progress.reply_bytes
@@ -203,7 +223,7 @@ impl<'a> Batch<'a> {
 
     fn savepoint(&self) -> Savepoint {
         let BatchProgress { ref outcome, recorded_bytes, .. } = self.progress;
-        Savepoint { effects: outcome.effects.len(), messages: outcome.messages.len(), recorded_bytes }
+        Savepoint { effects: outcome.effects.len(), messages: outcome.messages.len(), notices: self.progress.notices.len(), recorded_bytes }
     }
 
     /// Reports a command as not supported, and returns its error.
@@ -228,6 +248,8 @@ impl<'a> Batch<'a> {
             }
         }
         self.progress.outcome.messages.truncate(to.messages);
+        // An error depends on what was read, and a script's reply may depend on the error.
+        self.progress.notices.extract_if(to.notices.., |notice| !matches!(notice, Notice::Read { .. })).for_each(drop);
         self.progress.recorded_bytes = to.recorded_bytes;
     }
 
@@ -246,7 +268,31 @@ impl<'a> Batch<'a> {
         if self.keyspace.entry(key)?.as_ref().is_some_and(|entry| entry.has_expired(self.now_ms)) {
             self.record(key, Effect::Expired)?;
         }
+        if self.progress.notice_level == NoticeLevel::Reads && self.progress.is_read_only {
+            self.notice_read(key)?;
+        }
         Ok(self.keyspace.entry(key)?.as_ref())
+    }
+
+    fn notice_read(&mut self, key: &[u8]) -> Result<()> {
+        if matches!(self.progress.notices.last(), Some(Notice::Read { key: last, .. }) if last == key) {
+            return Ok(());
+        }
+        let expires_at_ms = self.keyspace.entry(key)?.as_ref().and_then(|entry| entry.expires_at_ms);
+        let notice = Notice::Read { key: Bytes::copy_from_slice(key), ttl_ms: expires_at_ms.map(|at_ms| at_ms.abs_diff(self.now_ms) + 1) };
+        self.progress.read_notice_bytes += notice.bytes();
+        if self.progress.read_notice_bytes > self.limits.batch_bytes {
+            return Err(Failure::Limit(format!("a tracking client may read at most {} bytes of keys at once", self.limits.batch_bytes)));
+        }
+        self.progress.notices.push(notice);
+        Ok(())
+    }
+
+    fn notice_change(&mut self, key: &[u8]) {
+        let BatchProgress { notice_level, notices, .. } = &mut self.progress;
+        if *notice_level >= NoticeLevel::Changes && !matches!(notices.last(), Some(Notice::Changed(last)) if last == key) {
+            notices.push(Notice::Changed(Bytes::copy_from_slice(key)));
+        }
     }
 
     pub(crate) fn exists(&mut self, key: &[u8]) -> Result<bool> {
@@ -319,6 +365,9 @@ impl<'a> Batch<'a> {
         }
         let can_grow = effect.can_grow();
         self.record(key, effect)?;
+        if !is_redundant {
+            self.notice_change(key);
+        }
         match self.keyspace.entry(key)? {
             Some(entry) if can_grow && entry.value.element_count() > self.limits.members => {
                 Err(Failure::Limit(format!("collection exceeds the limit of {} elements", self.limits.members)))
@@ -356,6 +405,7 @@ impl<'a> Batch<'a> {
         self.progress.undo.push(Effect::Delete.apply(slot));
         self.progress.outcome.effects.push((Bytes::copy_from_slice(key), Effect::Delete));
         if existed {
+            self.notice_change(key);
             self.keyspace.report_removal(key);
         }
         Ok(existed)
@@ -368,7 +418,10 @@ impl<'a> Batch<'a> {
             return Err(Failure::Limit(format!("a channel may have at most {bytes_max} bytes")));
         }
         self.charge(channel.len() + message.len())?;
-        self.progress.outcome.messages.push((Bytes::copy_from_slice(channel), Bytes::copy_from_slice(message)));
+        let channel = Bytes::copy_from_slice(channel);
+        let payload = Bytes::copy_from_slice(message);
+        self.progress.outcome.messages.push((channel.clone(), payload.clone()));
+        self.progress.notices.push(Notice::Message { channel, payload });
         Ok(())
     }
 

@@ -17,6 +17,7 @@ mod failure;
 mod glob;
 mod keyspace;
 mod limits;
+mod notice;
 mod number;
 mod reply;
 mod reply_decoder;
@@ -40,9 +41,11 @@ pub use value::{Entry, Hash, List, Set, SortedSet, Value, ValueType};
 #[doc(hidden)]
 pub mod internal {
     pub use crate::batch::BatchProgress;
+    pub use crate::commands::blocking_pop::BlockingPop;
     pub use crate::commands::properties::Property;
     pub use crate::commands::server_table::{SERVER_COMMANDS, ServerCommand, ServerVerb};
     pub use crate::commands::unsupported::{UNSUPPORTED_COMMANDS, unsupported_command};
     pub use crate::glob::literal_prefix;
+    pub use crate::notice::{CommandResult, Notice, NoticeLevel};
     pub use crate::reply_decoder::decode_reply;
 }

@@ -8,10 +8,10 @@ use isochrone_ident::lock;
 use isochrone_redis::Reply;
 use tokio::time::Instant;
 
+use crate::invalidations::InvalidationQueue;
 use crate::server_commands::{integer, keyword, syntax_error, text};
 use crate::service::RedisService;
 use crate::session::Client;
-use crate::tracking::InvalidationQueue;
 
 const NAME_BYTES_MAX: usize = 1024;
 const SUBCOMMANDS: [&str; 10] = ["id", "getname", "setname", "setinfo", "info", "list", "tracking", "trackinginfo", "caching", "getredir"];
@@ -111,7 +111,7 @@ impl Client {
             patterns: self.subscriber.pattern_count,
             queued: self.transaction.as_ref().map(|transaction| transaction.commands.len()),
             buffered: self.buffered,
-            is_blocked: self.blocked.is_some(),
+            is_blocked: self.blocked.as_ref().is_some_and(crate::blocking::BlockedCommand::is_waiting),
             redirect: self.tracking.as_ref().map(crate::tracking::Tracking::redirect),
         };
     }

@@ -20,6 +20,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::blocking::BlockedCommand;
 use crate::connection_memory::{ConnectionMemory, FREE_BUFFER_BYTES};
 use crate::meters::count_disconnect;
 use crate::service::RedisService;
@@ -109,6 +110,12 @@ pub(crate) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     if let Err(error) = connection.run(phase).await {
         tracing::debug!(%error, "a Redis connection failed");
     }
+    // The connection counts as open until its pops are undone, so a daemon that stops waits for them.
+    let attempts = connection.session.client.attempts.take();
+    drop(connection);
+    if let Some(attempts) = attempts {
+        attempts.finished().await;
+    }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
@@ -127,7 +134,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
             let is_command_expected = is_draining && !has_run_command && service.is_handing_over.load(Ordering::Relaxed);
             let is_between_requests = self.input.pending().is_empty() && self.session.client.transaction.is_none() && !is_command_expected;
             let is_blocked = self.session.client.blocked.is_some();
-            if (self.has_ended && (self.needs_input || is_blocked)) || (is_draining && (is_between_requests || is_blocked)) {
+            let is_waiting = self.session.client.blocked.as_ref().is_some_and(BlockedCommand::is_waiting);
+            if (self.has_ended && (self.needs_input || is_blocked)) || (is_draining && (is_between_requests || is_waiting)) {
                 return self.close().await;
             }
             let ready = poll_fn(|context| {
@@ -146,7 +154,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
             let ready = ready.await?;
             if ready.can_process {
                 self.session.client.buffered = (self.input.pending().len(), self.output.pending().len());
-                let progress = self.session.process(self.input.pending(), &mut self.output.bytes).await;
+                let progress = self.session.process_unconfirmed(self.input.pending(), &mut self.output.bytes).await;
                 self.input.consume(progress.consumed, &self.service.memory);
                 self.needs_input = progress.needs_input;
                 if progress.consumed > 0 {
@@ -167,6 +175,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         }
     }
 
+    /// Removes output that was sent, and confirms the pops whose replies that completes.
+    fn consume_output(&mut self, sent: usize) {
+        let receipts = &mut self.session.client.receipts;
+        let sent_through = self.output.start + sent;
+        while let Some((_, receipt)) = receipts.pop_front_if(|(end, _)| *end <= sent_through) {
+            receipt.confirm();
+        }
+        self.output.consume(sent, &self.service.memory);
+        for (end, _) in receipts {
+            *end -= sent_through - self.output.start;
+        }
+    }
+
     fn charge_buffers(&mut self) {
         self.memory.charge(self.input.memory_bytes() + self.output.memory_bytes());
     }
@@ -179,7 +200,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         let RedisService { options, memory, .. } = &*self.service;
         let has_capacity = unsent == 0 || (unsent < options.output_bytes && memory.used_bytes() < memory.bytes_max() / 2);
         let may_process = has_capacity && self.session.client.poll_unblocked(context).is_ready();
-        while !self.has_ended && (self.needs_input || !may_process) && self.input.pending().len() <= Limits::default().request_bytes {
+        // A blocked client gets its reply only if it is still there.
+        let must_read = !may_process || self.session.client.blocked.is_some();
+        while !self.has_ended && (self.needs_input || must_read) && self.input.pending().len() <= Limits::default().request_bytes {
             let is_small = self.input.bytes.len() + READ_BYTES <= FREE_BUFFER_BYTES;
             if !is_small && self.memory.poll_room(context, READ_BYTES, self.needs_input && unsent == 0).is_pending() {
                 break;
@@ -221,7 +244,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
             self.meter.sent.increment(written as u64);
             self.service.meters.sent_bytes.fetch_add(written as u64, Ordering::Relaxed);
             self.memory.record_transfer(written);
-            self.output.consume(written, &self.service.memory);
+            self.consume_output(written);
             self.needs_flush = true;
         }
         self.needs_flush = self.needs_flush && Pin::new(&mut self.stream).poll_flush(context)?.is_pending();
@@ -251,7 +274,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
             if written == 0 {
                 return Ok(());
             }
-            self.output.consume(written, &self.service.memory);
+            self.consume_output(written);
         }
         timeout(CLOSE_TIMEOUT, self.stream.shutdown()).await??;
         if self.session.client.must_close {

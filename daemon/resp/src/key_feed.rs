@@ -1,6 +1,7 @@
 //! Passes the changes of a namespace's keys to the clients that track them or wait for them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -9,10 +10,12 @@ use std::time::Duration;
 use isochrone_command::Refusal;
 use isochrone_command::internal::{KeyListener, MemoryCharge};
 use isochrone_ident::{Key, Namespace, lock};
+use isochrone_redis::ValueType;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep};
 
 use crate::blocking::Waiter;
+use crate::invalidations::Invalidation;
 use crate::service::RedisService;
 use crate::session::Client;
 use crate::tracking::Tracker;
@@ -22,6 +25,8 @@ const KEY_OVERHEAD_BYTES: usize = 256;
 const TRACKER_BYTES: usize = 16;
 /// A namespace's tracked keys take at most the memory budget divided by this. Beyond that, some are invalidated.
 const BUDGET_SHARE: usize = 8;
+/// Keys share this many records of their last change.
+const CHANGE_BUCKETS: usize = 8192;
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 /// After a failure to start, clients get the same error for this long, instead of waiting.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
@@ -32,8 +37,18 @@ pub(crate) struct KeyFeed {
     failure: Mutex<Option<(Instant, Refusal)>>,
     has_ended: AtomicBool,
     tracked: Mutex<TrackedKeys>,
-    /// In the order of arrival.
-    waiters: Mutex<BTreeMap<Key, VecDeque<Arc<Waiter>>>>,
+    waiters: Mutex<BTreeMap<Key, WaiterQueues>>,
+}
+
+/// Those that wait for a list, and those that wait for a sorted set, in the order of arrival.
+type WaiterQueues = [VecDeque<Arc<Waiter>>; 2];
+
+fn queue_of(waiter: &Waiter) -> usize {
+    usize::from(waiter.value_type == ValueType::SortedSet)
+}
+
+fn bucket_of(key: &Key) -> usize {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(key) as usize % CHANGE_BUCKETS
 }
 
 #[derive(Default)]
@@ -43,6 +58,11 @@ struct TrackedKey {
 }
 
 struct TrackedKeys {
+    ns: Namespace,
+    /// The number of changes so far.
+    position: u64,
+    /// The position after the last change of each bucket.
+    changed_at: Vec<u64>,
     keys: BTreeMap<Key, TrackedKey>,
     expiries: BTreeSet<(Instant, Key)>,
     has_expiry_task: bool,
@@ -63,7 +83,7 @@ impl TrackedKeys {
             }
         }
         for tracker in tracked.iter().flat_map(|tracked| &tracked.trackers).chain(&self.broadcasts).filter_map(Weak::upgrade) {
-            tracker.invalidate(key, writer);
+            tracker.invalidate(&self.ns, key, writer);
         }
     }
 }
@@ -71,6 +91,9 @@ impl TrackedKeys {
 impl KeyFeed {
     fn new(ns: &Namespace, service: &RedisService) -> Self {
         let tracked = TrackedKeys {
+            ns: ns.clone(),
+            position: 0,
+            changed_at: vec![0; CHANGE_BUCKETS],
             keys: BTreeMap::new(),
             expiries: BTreeSet::new(),
             has_expiry_task: false,
@@ -103,9 +126,16 @@ impl KeyFeed {
         }
     }
 
-    /// Call it before the key is read.
-    pub(crate) fn track(&self, key: &Key, tracker: &Arc<Tracker>) {
+    pub(crate) fn position(&self) -> u64 {
+        lock(&self.tracked).position
+    }
+
+    /// Tracks a key that was read after this position. Returns `false` if it may have changed since.
+    pub(crate) fn track(&self, key: &Key, tracker: &Arc<Tracker>, position: u64) -> bool {
         let mut tracked = lock(&self.tracked);
+        if tracked.changed_at[bucket_of(key)] > position {
+            return false;
+        }
         while tracked.memory.bytes() > tracked.bytes_max
             && let Some((next, _)) = tracked.keys.range::<Key, _>((Bound::Excluded(key), Bound::Unbounded)).chain(&tracked.keys).next()
         {
@@ -124,6 +154,7 @@ impl KeyFeed {
         }
         bytes += entry.trackers.len() * TRACKER_BYTES;
         tracked.memory.set(bytes);
+        true
     }
 
     /// Invalidates a tracked key at this time. The store would report its expiry much later.
@@ -145,18 +176,18 @@ impl KeyFeed {
     }
 
     pub(crate) fn add_waiter(&self, key: &Key, waiter: &Arc<Waiter>) {
-        lock(&self.waiters).entry(key.clone()).or_default().push_back(Arc::clone(waiter));
+        lock(&self.waiters).entry(key.clone()).or_default()[queue_of(waiter)].push_back(Arc::clone(waiter));
     }
 
     /// A change wakes only the first waiter. If that may have left elements, it wakes two more, so that a long queue drains in few rounds.
     pub(crate) fn remove_waiter(&self, key: &Key, waiter: &Arc<Waiter>, wakes_next: bool) {
         let mut waiters = lock(&self.waiters);
-        let Some(queue) = waiters.get_mut(key) else { return };
-        queue.retain(|held| !Arc::ptr_eq(held, waiter));
-        if queue.is_empty() {
+        let Some(queues) = waiters.get_mut(key) else { return };
+        queues[queue_of(waiter)].retain(|held| !Arc::ptr_eq(held, waiter));
+        if queues.iter().all(VecDeque::is_empty) {
             waiters.remove(key);
         } else if wakes_next {
-            for next in queue.iter().filter(|next| !next.is_awake()).take(2) {
+            for next in queues[queue_of(waiter)].iter().filter(|next| !next.is_awake()).take(2) {
                 next.wake();
             }
         }
@@ -180,21 +211,27 @@ async fn expire_keys(feed: Weak<KeyFeed>) {
 
 impl KeyListener for KeyFeed {
     fn changed(&self, key: &Key) {
-        lock(&self.tracked).invalidate(key, None);
-        if let Some(first) = lock(&self.waiters).get(key).and_then(VecDeque::front) {
+        let mut tracked = lock(&self.tracked);
+        tracked.position += 1;
+        tracked.changed_at[bucket_of(key)] = tracked.position;
+        tracked.invalidate(key, None);
+        for first in lock(&self.waiters).get(key).into_iter().flatten().filter_map(VecDeque::front) {
             first.wake();
         }
     }
 
     fn missed(&self) {
         let mut tracked = lock(&self.tracked);
+        tracked.position += 1;
+        let position = tracked.position;
+        tracked.changed_at.fill(position);
         tracked.keys.clear();
         tracked.expiries.clear();
         tracked.memory.set(0);
         for tracker in tracked.trackers.iter().filter_map(Weak::upgrade) {
-            tracker.invalidate_all();
+            tracker.send(&self.ns, Invalidation::All);
         }
-        for first in lock(&self.waiters).values().filter_map(VecDeque::front) {
+        for first in lock(&self.waiters).values().flatten().filter_map(VecDeque::front) {
             first.wake();
         }
     }
@@ -202,7 +239,7 @@ impl KeyListener for KeyFeed {
     fn ended(&self) {
         self.has_ended.store(true, Ordering::Release);
         for tracker in lock(&self.tracked).trackers.iter().filter_map(Weak::upgrade) {
-            tracker.end();
+            tracker.send(&self.ns, Invalidation::Ended);
         }
         self.missed();
     }

@@ -21,6 +21,7 @@ pub fn describe() {
     );
     describe_counter!("isochrone_redis_disconnects_total", "Redis connections that the daemon closed, by reason");
     describe_counter!("isochrone_redis_notification_gaps_total", "Times that keyspace notifications were lost");
+    describe_counter!("isochrone_redis_pops_undone_total", "Blocking pops that were put back, because their client had timed out or left");
     describe_gauge!("isochrone_redis_memory_bytes", metrics::Unit::Bytes, "What Redis clients use of `redis.memory_bytes`");
 }
 

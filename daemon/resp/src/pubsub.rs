@@ -11,10 +11,10 @@ use isochrone_listener::auth::Right;
 use isochrone_redis::{Protocol, Reply, glob_matches};
 
 use crate::catalog::wrong_arity;
+use crate::invalidations::INVALIDATION_CHANNEL;
 use crate::notifications::Notifier;
 use crate::server_commands::{keyword, text};
 use crate::session::{Client, Session};
-use crate::tracking::INVALIDATION_CHANNEL;
 
 /// What a subscription takes besides its name.
 const SUBSCRIPTION_OVERHEAD_BYTES: usize = 512;
@@ -101,6 +101,13 @@ impl Client {
     /// In RESP2, a client with subscriptions can only manage them.
     pub(crate) fn is_in_subscriber_mode(&self) -> bool {
         self.protocol == Protocol::Resp2 && !self.subscriber.subscriptions.is_empty()
+    }
+
+    /// Appends the waiting messages ahead of a reply. A large one is left to the connection, which reserves memory for it.
+    pub(crate) fn deliver_small_messages(&mut self, output: &mut Vec<u8>) {
+        if self.subscriber.mailbox.as_ref().is_some_and(|mailbox| (1..=UNCHARGED_BYTES).contains(&mailbox.next_bytes())) {
+            self.deliver_messages(output, DELIVERY_STEP_BYTES);
+        }
     }
 
     fn deliver_messages(&mut self, output: &mut Vec<u8>, bytes_max: usize) {

@@ -16,6 +16,7 @@ use crate::databases::{Databases, DefaultDatabases};
 use crate::key_feed::KeyFeed;
 use crate::meters::ListenerMeters;
 use crate::notifications::Notifier;
+use crate::pop_attempt::MoveTurns;
 use crate::slowlog::SlowLog;
 
 /// The listener's limits and defaults.
@@ -54,6 +55,9 @@ pub struct RedisService {
     pub(crate) overdrafts: Arc<Semaphore>,
     pub(crate) refused: Arc<RefusedCommands>,
     pub(crate) slow_log: SlowLog,
+    pub(crate) move_turns: MoveTurns,
+    /// Each client with tracking holds a reference.
+    pub(crate) tracking_clients: Arc<()>,
     pub(crate) clients: Mutex<BTreeMap<u64, Arc<ClientRecord>>>,
     pub(crate) feeds: Mutex<BTreeMap<Namespace, Weak<KeyFeed>>>,
     /// By the number of their database.
@@ -78,6 +82,8 @@ impl RedisService {
             is_closing: watch::Sender::default(),
             overdrafts: Arc::new(Semaphore::new(1)),
             slow_log: SlowLog::default(),
+            move_turns: MoveTurns::default(),
+            tracking_clients: Arc::default(),
             clients: Mutex::default(),
             feeds: Mutex::default(),
             notifiers: Mutex::default(),

@@ -1,5 +1,6 @@
 //! The state of one client, and the path of a command from its bytes to its reply.
 
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,6 +19,7 @@ use crate::catalog::{Property, Resolved, ServerVerb, report_if_missing, resolve}
 use crate::clients::ClientRecord;
 use crate::key_feed::KeyFeed;
 use crate::meters::{CommandTally, count_disconnect};
+use crate::pop_attempt::{PendingAttempts, Receipt};
 use crate::pubsub::Subscriber;
 use crate::service::RedisService;
 use crate::tracking::Tracking;
@@ -69,6 +71,10 @@ pub(crate) struct Client {
     pub(crate) subscriber: Subscriber,
     pub(crate) tracking: Option<Tracking>,
     pub(crate) blocked: Option<BlockedCommand>,
+    /// Exists from the first blocking command on.
+    pub(crate) attempts: Option<PendingAttempts>,
+    /// The pops whose replies have not been sent, each with the end of its reply in the output.
+    pub(crate) receipts: VecDeque<(usize, Receipt)>,
     pub(crate) feeds: Vec<Arc<KeyFeed>>,
     pub(crate) must_close: bool,
     /// The bytes of input and of unsent output that the connection has.
@@ -85,9 +91,15 @@ pub(crate) struct Client {
 #[derive(Default)]
 struct Pipeline {
     commands: Vec<Vec<Bytes>>,
-    /// Each command, and where it starts in the input.
-    starts: Vec<(&'static Command, usize)>,
+    queued: Vec<PipelinedCommand>,
     bytes: usize,
+}
+
+struct PipelinedCommand {
+    command: &'static Command,
+    /// Where it starts in the input.
+    start: usize,
+    tracks_reads: bool,
 }
 
 pub(crate) fn borrowed(arguments: &[Bytes]) -> Vec<&[u8]> {
@@ -115,6 +127,8 @@ impl Session {
             watched_memory: MemoryCharge::new(&service.memory),
             tracking: None,
             blocked: None,
+            attempts: None,
+            receipts: VecDeque::new(),
             feeds: Vec::new(),
             must_close: false,
             buffered: (0, 0),
@@ -130,9 +144,20 @@ impl Session {
     /// Runs requests from the front of `input`, and appends their replies to `output`. The future must not be dropped unless the
     /// connection is closed.
     pub async fn process(&mut self, input: &[u8], output: &mut Vec<u8>) -> Progress {
+        let progress = self.process_unconfirmed(input, output).await;
+        for (_, receipt) in self.client.receipts.drain(..) {
+            receipt.confirm();
+        }
+        progress
+    }
+
+    /// The same for a caller that confirms the receipts of pops itself.
+    pub(crate) async fn process_unconfirmed(&mut self, input: &[u8], output: &mut Vec<u8>) -> Progress {
         let client = &mut self.client;
         poll_fn(|context| client.poll_unblocked(context)).await;
         client.refresh();
+        client.deliver_invalidations(output);
+        client.deliver_small_messages(output);
         client.clock = Instant::now();
         let mut limits = Limits::default();
         let request_bytes = MemoryBudget::request_bytes_max(limits.request_bytes);
@@ -248,14 +273,15 @@ impl Client {
         };
         let is_full = self.pipeline.commands.len() >= PIPELINE_COMMANDS_MAX || self.pipeline.bytes >= PIPELINE_BYTES_MAX;
         let may_block = command.block_timeout(arguments).is_some();
-        if is_full || may_block || self.tracking.is_some() || self.is_in_subscriber_mode() {
+        if is_full || may_block || self.is_in_subscriber_mode() {
             return Some(checked);
         }
         if self.pipeline.commands.is_empty()
-            && let Some(reply) = self.service.backend.try_run(database, command, arguments)
+            && (command.may_write() || !self.tracks_reads())
+            && let Some(result) = self.service.backend.try_run_with(database, command, arguments, self.notice_level())
         {
-            self.reply(&reply, output);
-            self.finish(Resolved::Data(command), arguments);
+            self.reply(&self.apply_notices(database, result, false), output);
+            self.finish(Resolved::Data(command), arguments, output);
         } else {
             self.push_to_pipeline(command, arguments, start);
         }
@@ -265,7 +291,14 @@ impl Client {
     fn push_to_pipeline(&mut self, command: &'static Command, arguments: &[&[u8]], start: usize) {
         self.pipeline.bytes += arguments.iter().map(|argument| argument.len()).sum::<usize>();
         self.pipeline.commands.push(owned(arguments));
-        self.pipeline.starts.push((command, start));
+        self.pipeline.queued.push(PipelinedCommand { command, start, tracks_reads: self.tracks_reads() });
+        if let Some(tracking) = &mut self.tracking {
+            tracking.is_reversed = false;
+        }
+    }
+
+    pub(crate) fn tracks_reads(&self) -> bool {
+        self.tracking.as_ref().is_some_and(Tracking::tracks_reads)
     }
 
     /// Runs a command for which the pipeline has been emptied.
@@ -291,40 +324,51 @@ impl Client {
             _ if self.transaction.is_some() && !command.has(Property::ControlsTransaction) => self.queue(command, arguments, output),
             Resolved::Server(command) => self.run_server_command(command.verb, arguments, output).await,
             Resolved::Data(_) if self.is_in_subscriber_mode() => self.pong(arguments, output),
-            Resolved::Data(data) if let Some(timeout) = data.block_timeout(arguments) => {
-                let Some(reply) = self.run_blocking(data, arguments, timeout).await else { return };
-                self.reply(&reply, output);
+            Resolved::Data(data) if let Some(blocked) = self.blocking_command(data, arguments) => {
+                let database = Arc::clone(&blocked.request.database);
+                match self.run_blocking(blocked).await {
+                    Ok(None) => return,
+                    Ok(Some((result, receipt))) => {
+                        self.reply(&self.apply_notices(&database, result, false), output);
+                        self.receipts.push_back((output.len(), receipt));
+                    }
+                    Err(reply) => self.reply(&reply, output),
+                }
             }
-            Resolved::Data(_) if self.tracking.is_some() || self.database.is_none() => {
+            Resolved::Data(_) if self.database.is_none() => {
                 let reply = self.run_alone(command, owned(arguments)).await;
                 self.reply(&reply, output);
             }
             Resolved::Data(data) => return self.push_to_pipeline(data, arguments, start),
         }
-        self.finish(command, arguments);
-        if let Some(tracking) = &mut self.tracking {
-            tracking.is_reversed &= self.transaction.is_some() || command.verb() == Some(ServerVerb::Client);
-            self.deliver_invalidations(output);
-        }
+        self.finish(command, arguments, output);
     }
 
     /// Returns the start of the first command that has not run. That happens once the replies are large.
     async fn run_pipeline(&mut self, output: &mut Vec<u8>) -> Option<usize> {
-        let Pipeline { commands, starts, .. } = std::mem::take(&mut self.pipeline);
+        let Pipeline { commands, queued, .. } = std::mem::take(&mut self.pipeline);
         let first = commands.first()?.clone();
-        let batch = RedisBatch::new(self.database.clone()?, commands, self.protocol);
-        let replies = self.service.backend.run_some(batch).await;
-        let refuse_all = |error: String| starts.iter().map(|(command, _)| self.service.refused.refuse(command.name(), &error)).collect();
-        let replies = replies.map_or_else(|refusal| refuse_all(refusal.to_redis_error()), Option::unwrap_or_default);
+        let database = self.database.clone()?;
+        let batch = RedisBatch::new(Arc::clone(&database), commands, self.protocol);
+        let results = match self.run_batch(batch, queued.iter().any(|next| next.tracks_reads)).await {
+            Ok(results) => results.unwrap_or_default(),
+            Err(refusal) => {
+                queued.iter().map(|next| self.service.refused.refuse(next.command.name(), &refusal.to_redis_error()).into()).collect()
+            }
+        };
         let took = self.lap();
         if self.service.slow_log.is_slow(took) {
-            self.log_slow_command(Resolved::Data(starts[0].0), &borrowed(&first), took);
+            self.log_slow_command(Resolved::Data(queued[0].command), &borrowed(&first), took);
         }
-        for (reply, (command, _)) in replies.iter().zip(&starts) {
-            self.reply(reply, output);
-            self.count(Resolved::Data(command), took / replies.len() as u32);
+        let count = results.len();
+        for (result, next) in results.into_iter().zip(&queued) {
+            let reply = self.apply_notices(&database, result, next.tracks_reads);
+            self.deliver_small_messages(output);
+            self.reply(&reply, output);
+            self.deliver_invalidations(output);
+            self.count(Resolved::Data(next.command), took / count as u32);
         }
-        starts.get(replies.len()).map(|(_, start)| *start)
+        queued.get(count).map(|next| next.start)
     }
 
     fn lap(&mut self) -> Duration {
@@ -332,7 +376,13 @@ impl Client {
         now - std::mem::replace(&mut self.clock, now)
     }
 
-    fn finish(&mut self, command: Resolved, arguments: &[&[u8]]) {
+    /// Call it after a command's reply.
+    fn finish(&mut self, command: Resolved, arguments: &[&[u8]], output: &mut Vec<u8>) {
+        if let Some(tracking) = &mut self.tracking {
+            tracking.is_reversed &= self.transaction.is_some() || command.verb() == Some(ServerVerb::Client);
+        }
+        self.deliver_invalidations(output);
+        self.deliver_small_messages(output);
         let took = self.lap();
         if self.service.slow_log.is_slow(took) {
             self.log_slow_command(command, arguments, took);
@@ -421,6 +471,7 @@ impl Client {
 impl Drop for Client {
     fn drop(&mut self) {
         self.subscriber.clear(self.service.backend.channels());
+        self.record.invalidations.is_closed.store(true, Ordering::Release);
         lock(&self.service.clients).remove(&self.record.id);
     }
 }

@@ -1,59 +1,29 @@
 //! `CLIENT TRACKING`: tells a client when the keys that it has cached may have changed, in any region.
 //!
-//! A key is tracked before it is read, and invalidations follow the reply. So a client may get one too many, but never one too few.
+//! A key that may have changed while it was read is invalidated right after the reply. So a client may get one invalidation too many,
+//! but never one too few.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, Waker};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone_command::{RedisBatch, Refusal};
-use isochrone_ident::{Key, Namespace, lock};
+use isochrone_command::{RedisBatch, RedisDatabase, Refusal};
+use isochrone_ident::{Key, Namespace};
 use isochrone_listener::auth::Right;
-use isochrone_redis::{Command, Protocol, Reply, parse_integer};
+use isochrone_redis::internal::{CommandResult, Notice, NoticeLevel};
+use isochrone_redis::{Command, Reply};
 use tokio::time::Instant;
 
 use crate::clients::ClientRecord;
+use crate::invalidations::Invalidation;
 use crate::key_feed::KeyFeed;
 use crate::server_commands::{integer, keyword, syntax_error, text};
 use crate::session::{Client, borrowed};
 
-/// The channel on which a connection receives another's invalidations.
-pub(crate) const INVALIDATION_CHANNEL: &[u8] = b"__redis__:invalidate";
-/// A client that is further behind is told to drop all keys.
-const QUEUED_BYTES_MAX: usize = 256 << 10;
 const PREFIXES_MAX: usize = 128;
 const PREFIX_BYTES_MAX: usize = 1024;
-
-/// What a connection has yet to send.
-#[derive(Default)]
-pub(crate) struct InvalidationQueue(Mutex<QueuedInvalidations>);
-
-#[derive(Default)]
-struct QueuedInvalidations {
-    keys: BTreeSet<Key>,
-    bytes: usize,
-    has_all: bool,
-    /// Whether changes are no longer reported. The connection is then closed, so that the client drops its cache.
-    has_ended: bool,
-    waker: Option<Waker>,
-}
-
-impl InvalidationQueue {
-    fn change(&self, change: impl FnOnce(&mut QueuedInvalidations)) {
-        let mut queued = lock(&self.0);
-        change(&mut queued);
-        if queued.has_all || queued.bytes > QUEUED_BYTES_MAX {
-            queued.keys = BTreeSet::new();
-            queued.bytes = 0;
-            queued.has_all = true;
-        }
-        if let Some(waker) = queued.waker.take() {
-            waker.wake();
-        }
-    }
-}
 
 /// Which keys a client gets invalidations for.
 #[derive(Clone, PartialEq, Eq)]
@@ -66,7 +36,7 @@ enum TrackingMode {
 }
 
 pub(crate) struct Tracker {
-    client: u64,
+    client: Arc<ClientRecord>,
     target: Arc<ClientRecord>,
     mode: TrackingMode,
     skips_own_writes: bool,
@@ -77,34 +47,34 @@ impl Tracker {
         matches!(self.mode, TrackingMode::Broadcast(_))
     }
 
-    pub(crate) fn invalidate(&self, key: &Key, writer: Option<u64>) {
-        let is_wanted = match &self.mode {
-            TrackingMode::Broadcast(prefixes) => prefixes.iter().any(|prefix| key.as_bytes().starts_with(prefix)),
-            _ => true,
-        };
-        if is_wanted && !(self.skips_own_writes && writer == Some(self.client)) {
-            self.target.invalidations.change(|queued| {
-                if queued.keys.insert(key.clone()) {
-                    queued.bytes += size_of::<Key>() + key.as_bytes().len();
-                }
-            });
+    pub(crate) fn invalidate(&self, ns: &Namespace, key: &Key, writer: Option<u64>) {
+        match &self.mode {
+            _ if self.skips_own_writes && writer == Some(self.client.id) => {}
+            TrackingMode::Broadcast(prefixes) if !prefixes.iter().any(|prefix| key.as_bytes().starts_with(prefix)) => {}
+            TrackingMode::Broadcast(_) => self.send(ns, Invalidation::Broadcast(key)),
+            _ => self.send(ns, Invalidation::Key(key)),
         }
     }
 
-    pub(crate) fn invalidate_all(&self) {
-        self.target.invalidations.change(|queued| queued.has_all = true);
+    pub(crate) fn send(&self, ns: &Namespace, invalidation: Invalidation<'_>) {
+        if self.has_broken_redirect() {
+            self.client.invalidations.push(ns, Invalidation::BrokenRedirect);
+        } else {
+            self.target.invalidations.push(ns, invalidation);
+        }
     }
 
-    pub(crate) fn end(&self) {
-        self.target.invalidations.change(|queued| queued.has_ended = true);
+    fn has_broken_redirect(&self) -> bool {
+        self.target.invalidations.is_closed.load(Ordering::Acquire)
     }
 }
 
 /// The state of a client that has turned tracking on.
 pub(crate) struct Tracking {
     tracker: Arc<Tracker>,
-    /// The feeds that know the tracker.
-    feeds: Vec<Arc<KeyFeed>>,
+    _counted: Arc<()>,
+    /// The feeds that know the tracker, each with its position before the current commands.
+    feeds: Vec<(Arc<KeyFeed>, u64)>,
     /// Whether `CLIENT CACHING` has reversed the mode's default for the next command.
     pub(crate) is_reversed: bool,
 }
@@ -112,15 +82,28 @@ pub(crate) struct Tracking {
 impl Tracking {
     /// The id of the connection that gets its invalidations, or 0 for its own.
     pub(crate) fn redirect(&self) -> u64 {
-        if self.tracker.target.id == self.tracker.client { 0 } else { self.tracker.target.id }
+        if self.tracker.target.id == self.tracker.client.id { 0 } else { self.tracker.target.id }
     }
-}
 
-fn integer_of(reply: &Reply) -> Option<i64> {
-    match reply {
-        Reply::Integer(number) => Some(*number),
-        Reply::Encoded(bytes) => parse_integer(bytes.strip_prefix(b":")?.trim_ascii_end()),
-        _ => None,
+    pub(crate) fn follows(&self, ns: &Namespace) -> bool {
+        self.feeds.iter().any(|(feed, _)| feed.ns == *ns)
+    }
+
+    /// Whether the keys that the next command reads are tracked.
+    pub(crate) fn tracks_reads(&self) -> bool {
+        (self.tracker.mode == TrackingMode::OptIn) == self.is_reversed
+    }
+
+    fn track(&self, ns: &Namespace, key: &Key, ttl_ms: Option<u64>) {
+        let feed = self.feeds.iter().find(|(feed, _)| feed.ns == *ns && feed.is_running());
+        match feed {
+            Some((feed, position)) if ttl_ms != Some(0) && feed.track(key, &self.tracker, *position) => {
+                if let Some(at) = ttl_ms.and_then(|ms| Instant::now().checked_add(Duration::from_millis(ms))) {
+                    feed.expire_at(key, at);
+                }
+            }
+            _ => self.tracker.invalidate(ns, key, None),
+        }
     }
 }
 
@@ -135,7 +118,7 @@ impl Client {
             _ => return Err(syntax_error()),
         }
         let mut tracker = self.parse_tracker(options)?;
-        if let Some(Tracking { tracker: earlier, .. }) = &self.tracking {
+        if let Some(Tracking { tracker: earlier, feeds, .. }) = &self.tracking {
             match (&mut tracker.mode, &earlier.mode) {
                 (TrackingMode::Broadcast(prefixes), TrackingMode::Broadcast(others)) if prefixes.len() + others.len() <= PREFIXES_MAX => {
                     prefixes.extend(others.iter().cloned());
@@ -147,11 +130,17 @@ impl Client {
                     return Ok(Reply::OK);
                 }
                 // The keys that it has read so far belong to the earlier tracker.
-                _ => tracker.invalidate_all(),
+                _ => {
+                    for (feed, _) in feeds {
+                        tracker.send(&feed.ns, Invalidation::All);
+                    }
+                }
             }
         }
         let is_broadcast = tracker.is_broadcast();
-        let earlier = self.tracking.replace(Tracking { tracker: Arc::new(tracker), feeds: Vec::new(), is_reversed: false });
+        let counted = Arc::clone(&self.service.tracking_clients);
+        let earlier =
+            self.tracking.replace(Tracking { tracker: Arc::new(tracker), _counted: counted, feeds: Vec::new(), is_reversed: false });
         if is_broadcast && let Err(error) = self.follow_broadcasts(earlier.as_ref()).await {
             self.tracking = earlier;
             return Err(error);
@@ -160,8 +149,12 @@ impl Client {
     }
 
     fn parse_tracker(&self, mut options: &[&[u8]]) -> Result<Tracker, Reply> {
-        let mut tracker =
-            Tracker { client: self.record.id, target: Arc::clone(&self.record), mode: TrackingMode::Read, skips_own_writes: false };
+        let mut tracker = Tracker {
+            client: Arc::clone(&self.record),
+            target: Arc::clone(&self.record),
+            mode: TrackingMode::Read,
+            skips_own_writes: false,
+        };
         let mut prefixes = Vec::new();
         let mut modes = Vec::new();
         while let [option, rest @ ..] = options {
@@ -201,7 +194,7 @@ impl Client {
 
     async fn follow_broadcasts(&mut self, earlier: Option<&Tracking>) -> Result<(), Reply> {
         let mut namespaces: Vec<Namespace> = self.selected_database()?.namespaces().cloned().collect();
-        namespaces.extend(earlier.iter().flat_map(|earlier| &earlier.feeds).map(|feed| feed.ns.clone()));
+        namespaces.extend(earlier.iter().flat_map(|earlier| &earlier.feeds).map(|(feed, _)| feed.ns.clone()));
         for ns in &namespaces {
             self.require(Right::Read, ns)?;
             self.tracking_feed(ns).await.map_err(|refusal| self.refuse(&refusal))?;
@@ -237,6 +230,7 @@ impl Client {
                 }
             }
             flags.extend(tracker.skips_own_writes.then_some("noloop"));
+            flags.extend(tracker.has_broken_redirect().then_some("broken_redirect"));
         }
         Reply::Map(vec![
             (text("flags"), Reply::Set(flags.into_iter().map(text).collect())),
@@ -249,104 +243,74 @@ impl Client {
         self.tracking.as_ref().map_or(-1, |tracking| tracking.redirect().cast_signed())
     }
 
-    async fn tracking_feed(&mut self, ns: &Namespace) -> Result<Arc<KeyFeed>, Refusal> {
+    async fn tracking_feed(&mut self, ns: &Namespace) -> Result<(), Refusal> {
         let feed = self.feed(ns).await?;
         if let Some(tracking) = &mut self.tracking
-            && !tracking.feeds.iter().any(|known| Arc::ptr_eq(known, &feed))
+            && !tracking.feeds.iter().any(|(known, _)| Arc::ptr_eq(known, &feed))
         {
             feed.add_tracker(&tracking.tracker);
-            tracking.feeds.push(Arc::clone(&feed));
+            tracking.feeds.push((feed, 0));
         }
-        Ok(feed)
+        Ok(())
     }
 
-    /// Runs a transaction, and tracks the keys that it reads. It also reads their TTLs, at the same instant.
-    pub(crate) async fn run_tracked(&mut self, mut batch: RedisBatch) -> Result<Option<Vec<Reply>>, Refusal> {
-        let Some(tracking) = &self.tracking else { return self.service.backend.run(batch).await };
-        let tracker = Arc::clone(&tracking.tracker);
-        let tracks_reads = (tracker.mode == TrackingMode::OptIn) == tracking.is_reversed;
-        let mut read = Vec::new();
-        let mut written = Vec::new();
-        for arguments in batch.commands.iter().map(|arguments| borrowed(arguments)) {
-            let Ok(command) = Command::resolve(&arguments) else { continue };
-            let keys = command.keys(&arguments).filter_map(|key| Key::long(key).ok());
-            if command.may_write() && !command.is_script() {
-                written.extend(keys);
-            } else if tracks_reads {
-                read.extend(keys);
+    /// The notices that a command needs if its reads are not tracked.
+    pub(crate) fn notice_level(&self) -> NoticeLevel {
+        if Arc::strong_count(&self.service.tracking_clients) > 1 { NoticeLevel::Changes } else { NoticeLevel::Messages }
+    }
+
+    /// Runs at least the first command of a batch. Pass each result to [`Self::apply_notices`].
+    pub(crate) async fn run_batch(&mut self, mut batch: RedisBatch, tracks_reads: bool) -> Result<Option<Vec<CommandResult>>, Refusal> {
+        batch.notice_level = self.notice_level();
+        if tracks_reads {
+            batch.notice_level = NoticeLevel::Reads;
+            for ns in read_namespaces(&batch) {
+                // Without a feed, the keys are invalidated at once.
+                let _ = self.tracking_feed(ns).await;
+            }
+            for (feed, position) in self.tracking.iter_mut().flat_map(|tracking| &mut tracking.feeds) {
+                *position = feed.position();
             }
         }
-        let database = Arc::clone(&batch.database);
-        let count = batch.commands.len();
-        let mut feeds = Vec::new();
-        for key in &read {
-            let feed = self.tracking_feed(database.namespace_of(key.as_bytes())).await.ok();
-            if let Some(feed) = &feed {
-                feed.track(key, &tracker);
-            }
-            feeds.push(feed);
-            batch.commands.push(vec![Bytes::from_static(b"pttl"), key.clone().into()]);
-        }
-        let mut result = self.service.backend.run(batch).await;
-        let ttls = if let Ok(Some(replies)) = &mut result { replies.split_off(count) } else { Vec::new() };
-        for ((key, feed), ttl) in read.iter().zip(feeds).zip(&ttls) {
-            match (feed, integer_of(ttl)) {
-                (Some(_), Some(..0)) => {}
-                (Some(feed), Some(ms)) => {
-                    if let Some(at) = Instant::now().checked_add(Duration::from_millis(ms.cast_unsigned())) {
-                        feed.expire_at(key, at);
+        self.service.backend.run_some(batch).await
+    }
+
+    /// Publishes a command's messages, and tracks and invalidates its keys. Returns its reply.
+    pub(crate) fn apply_notices(&self, database: &RedisDatabase, result: CommandResult, tracks_reads: bool) -> Reply {
+        for notice in result.notices {
+            match notice {
+                Notice::Message { channel, payload } => self.service.backend.publish(database.channel_namespace(), channel, payload),
+                Notice::Changed(key) => {
+                    if let Some(feed) = self.service.existing_feed(database.namespace_of(&key))
+                        && let Ok(key) = Key::long(&key)
+                    {
+                        feed.invalidate(&key, self.record.id);
                     }
                 }
-                // Its changes would go unnoticed, so it must not be cached.
-                _ => tracker.invalidate(key, None),
+                Notice::Read { key, ttl_ms } => {
+                    if tracks_reads
+                        && let Some(tracking) = &self.tracking
+                        && let Ok(key) = Key::long(&key)
+                    {
+                        tracking.track(database.namespace_of(key.as_bytes()), &key, ttl_ms);
+                    }
+                }
             }
         }
-        for key in &written {
-            if let Some(feed) = self.service.existing_feed(database.namespace_of(key.as_bytes())) {
-                feed.invalidate(key, self.record.id);
-            }
-        }
-        result
+        result.reply
     }
+}
 
-    fn receives_invalidations(&self) -> bool {
-        (self.tracking.is_some() && self.protocol == Protocol::Resp3) || self.subscriber.has_invalidation_channel
+fn read_namespaces(batch: &RedisBatch) -> BTreeSet<&Namespace> {
+    let mut namespaces = BTreeSet::new();
+    for arguments in batch.commands.iter().map(|arguments| borrowed(arguments)) {
+        let Ok(command) = Command::resolve(&arguments) else { continue };
+        if command.is_script() {
+            namespaces.insert(&batch.database.namespace);
+        }
+        if command.is_script() || !command.may_write() {
+            namespaces.extend(command.keys(&arguments).map(|key| batch.database.namespace_of(key)));
+        }
     }
-
-    /// Ready once tracking has ended or, with `wants_keys`, there are invalidations to send.
-    pub(crate) fn poll_invalidations(&self, context: &mut Context<'_>, wants_keys: bool) -> Poll<()> {
-        if !self.receives_invalidations() {
-            return Poll::Pending;
-        }
-        let mut queued = lock(&self.record.invalidations.0);
-        if queued.has_ended || (wants_keys && (queued.has_all || !queued.keys.is_empty())) {
-            return Poll::Ready(());
-        }
-        queued.waker = Some(context.waker().clone());
-        Poll::Pending
-    }
-
-    pub(crate) fn deliver_invalidations(&mut self, output: &mut Vec<u8>) {
-        if !self.receives_invalidations() {
-            return;
-        }
-        let queued = std::mem::take(&mut *lock(&self.record.invalidations.0));
-        if queued.has_ended {
-            return self.disconnect("tracking");
-        } else if self.tracking.iter().flat_map(|tracking| &tracking.feeds).any(|feed| self.require(Right::Read, &feed.ns).is_err()) {
-            return self.disconnect("revoked");
-        }
-        let keys = if queued.has_all {
-            Reply::Nil
-        } else if queued.keys.is_empty() {
-            return;
-        } else {
-            Reply::Array(queued.keys.into_iter().map(|key| Reply::Bulk(key.into())).collect())
-        };
-        let message = match self.protocol {
-            Protocol::Resp3 => vec![text("invalidate"), keys],
-            Protocol::Resp2 => vec![text("message"), Reply::Bulk(Bytes::from_static(INVALIDATION_CHANNEL)), keys],
-        };
-        self.reply(&Reply::Push(message), output);
-    }
+    namespaces
 }

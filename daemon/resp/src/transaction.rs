@@ -196,8 +196,11 @@ impl Client {
             Arc::clone(self.selected_database()?)
         };
         let commands = commands.into_iter().map(|(_, arguments)| arguments).collect();
-        let mut batch = RedisBatch::new(database, commands, self.protocol);
-        (batch.is_transaction, batch.watched) = (true, watched);
-        self.run_tracked(batch).await.map_err(|refusal| self.refuse(&refusal))
+        let mut batch = RedisBatch::new(Arc::clone(&database), commands, self.protocol);
+        batch.is_transaction = true;
+        batch.watched = watched;
+        let tracks_reads = self.tracks_reads();
+        let results = self.run_batch(batch, tracks_reads).await.map_err(|refusal| self.refuse(&refusal))?;
+        Ok(results.map(|results| results.into_iter().map(|result| self.apply_notices(&database, result, tracks_reads)).collect()))
     }
 }

@@ -1,7 +1,11 @@
 """Lists and blocking pops, across regions."""
 
+import contextlib
+import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
+
+import pytest
 
 from daemons import CACHE, DATABASES, STRONG, single_daemon
 from system import eventually, request
@@ -44,6 +48,38 @@ def test_a_client_that_has_timed_out_or_left_takes_nothing(daemon, key):
     client.rpush(key, "kept")
     time.sleep(0.3)
     assert client.lrange(key, 0, -1) == [b"kept"]
+
+
+@pytest.mark.parametrize("command", [["BRPOP", "jobs", 0], ["BLMOVE", "jobs", "taken", "RIGHT", "LEFT", 0]], ids=["pop", "move"])
+def test_r12_an_element_goes_back_if_its_client_leaves_during_the_write(own_regions, command):
+    far = own_regions[2]
+    client = own_regions[0].client(STRONG)
+    client.rpush("jobs", "second", "first")
+    # A later and later disconnect falls into the write at some point.
+    for milliseconds in range(10, 1000, 20):
+        with connect(far.port, STRONG) as worker:
+            worker.tcp.sendall(encode(*command))
+            time.sleep(milliseconds / 1000)
+            worker.tcp.shutdown(socket.SHUT_WR)
+            if worker.read_until_closed():
+                client.pipeline().rpush("jobs", "first").delete("taken").execute()
+        time.sleep(1)
+        if b"isochrone_redis_pops_undone_total" in request("GET", f"{far.admin}/metrics").body:
+            break
+    else:
+        pytest.fail("no pop was undone")
+    eventually(lambda: [client.lrange(name, 0, -1) for name in ("jobs", "taken")], [[b"second", b"first"], []])
+
+
+def test_waiters_for_other_types_and_destinations_do_not_hide_a_push(daemon, key):
+    commands = [["BLMOVE", f"{key}:source", key, "LEFT", "RIGHT", 0], ["BZPOPMIN", key, 0], ["BLPOP", key, 5]]
+    with contextlib.ExitStack() as stack:
+        for count, command in enumerate(commands, 1):
+            waiter = stack.enter_context(connect(daemon.port, STRONG))
+            waiter.tcp.sendall(encode(*command))
+            eventually(lambda: blocked_clients([daemon]), count)
+        daemon.client(STRONG).rpush(key, "job")
+        assert waiter.read() == [key.encode(), b"job"]
 
 
 def test_the_error_on_an_eventual_key_names_the_remedy(daemon, key):

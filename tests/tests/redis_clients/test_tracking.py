@@ -6,7 +6,7 @@ import pytest
 from redis.cache import CacheConfig
 from redis.connection import CacheProxyConnection
 
-from daemons import CACHE, DATA, DATABASES, cluster, partitioned
+from daemons import CACHE, DATA, DATABASES, STRONG, cluster, partitioned
 from system import eventually
 from wire import connect
 
@@ -52,6 +52,13 @@ def test_a_write_during_a_partition_is_reported_afterwards(own_regions, key):
             assert reader.call("GET", key) is None
         assert invalidation() == [key.encode()]
         assert reader.call("GET", key) == b"new"
+
+
+def test_a_client_drops_its_strong_keys_when_its_daemon_loses_the_majority(own_regions, key):
+    with tracking(own_regions[0], STRONG) as (reader, invalidation):
+        assert reader.call("GET", key) is None
+        with partitioned(own_regions, own_regions[0]):
+            assert invalidation() is None
 
 
 def test_a_namespace_that_replicates_only_keys_invalidates_at_both_homes(tmp_path, key):

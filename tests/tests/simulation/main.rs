@@ -17,6 +17,8 @@ mod namespaces;
 mod new_cluster;
 mod proxies;
 mod redis_contention;
+mod redis_messages;
+mod redis_pops;
 mod redis_scenarios;
 mod redis_workload;
 mod sparse_mesh;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use isochrone_ident::{Key, Namespace};
+use isochrone_redis::internal::{CommandResult, NoticeLevel};
 use isochrone_redis::{Command, Limits, Protocol, Reply, glob_matches};
 
 pub use channels::{ChannelMessage, Channels, Mailbox, SubscriptionKind};
@@ -78,13 +79,15 @@ pub struct RedisBatch {
     pub watched: Vec<(Key, KeyVersion)>,
     /// Replies from other daemons have only the types of this protocol.
     pub protocol: Protocol,
+    #[doc(hidden)]
+    pub notice_level: NoticeLevel,
 }
 
 impl RedisBatch {
     /// Commands that are not a transaction.
     #[must_use]
     pub const fn new(database: Arc<RedisDatabase>, commands: Vec<Vec<Bytes>>, protocol: Protocol) -> Self {
-        Self { database, commands, is_transaction: false, watched: Vec::new(), protocol }
+        Self { database, commands, is_transaction: false, watched: Vec::new(), protocol, notice_level: NoticeLevel::Messages }
     }
 }
 
@@ -211,10 +214,39 @@ pub trait RedisBackend: Send + Sync + 'static {
         false
     }
 
-    /// Like [`run`](Self::run), but it may run only the first commands of a pipeline, and at least one.
+    /// Like [`run`](Self::run), but it may run only the first commands of a pipeline, and at least one. The caller publishes their
+    /// messages.
     #[doc(hidden)]
-    fn run_some(&self, batch: RedisBatch) -> BoxFuture<'_, Result<Option<Vec<Reply>>, Refusal>> {
-        self.run(batch)
+    fn run_some(&self, batch: RedisBatch) -> BoxFuture<'_, Result<Option<Vec<CommandResult>>, Refusal>> {
+        Box::pin(async move {
+            let Some(replies) = self.run(batch.clone()).await? else { return Ok(None) };
+            let results = replies.into_iter().zip(&batch.commands);
+            Ok(Some(results.map(|(reply, command)| CommandResult::assumed(reply, command, batch.notice_level)).collect()))
+        })
+    }
+
+    /// Like [`try_run`](Self::try_run), with notices.
+    #[doc(hidden)]
+    fn try_run_with(&self, database: &RedisDatabase, command: &Command, arguments: &[&[u8]], _level: NoticeLevel) -> Option<CommandResult> {
+        self.try_run(database, command, arguments).map(CommandResult::from)
+    }
+
+    /// Sends a message to the subscribers of all daemons.
+    #[doc(hidden)]
+    fn publish(&self, ns: &Namespace, channel: Bytes, payload: Bytes) {
+        self.channels().deliver(ns, &channel, &payload);
+    }
+
+    /// Whether one command may wait for these keys. Otherwise it fails.
+    #[doc(hidden)]
+    fn can_block_on(&self, _database: &RedisDatabase, _keys: &[Key]) -> bool {
+        false
+    }
+
+    /// The time that a command needs to read and write a strong key.
+    #[doc(hidden)]
+    fn quorum_write_time(&self, _database: &RedisDatabase, _key: &[u8]) -> Result<Duration, Refusal> {
+        Ok(Duration::ZERO)
     }
 
     /// The budget that the listener shares with the backend.

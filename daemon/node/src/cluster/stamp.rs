@@ -8,6 +8,7 @@ use isochrone_replica::{Clock, ClockAhead, ClockLimits, Observed};
 
 struct StampsInner {
     clock: Clock,
+    last_write: Hlc,
     /// In ascending order, each with whether it has settled. The first has not.
     in_flight: VecDeque<(Hlc, bool)>,
 }
@@ -22,7 +23,11 @@ pub(crate) struct WriteStamps {
 impl WriteStamps {
     /// Continues after `last`, the highest timestamp that an earlier run persisted.
     pub(crate) fn new(node: NodeId, incarnation: Incarnation, last: Hlc, limits: ClockLimits) -> Self {
-        Self { node, incarnation, inner: Mutex::new(StampsInner { clock: Clock::new(last, limits), in_flight: VecDeque::new() }) }
+        Self {
+            node,
+            incarnation,
+            inner: Mutex::new(StampsInner { clock: Clock::new(last, limits), last_write: last, in_flight: VecDeque::new() }),
+        }
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, StampsInner> {
@@ -34,6 +39,7 @@ impl WriteStamps {
         let mut inner = self.lock();
         let hlc = inner.clock.tick(now);
         inner.in_flight.push_back((hlc, false));
+        inner.last_write = hlc;
         Version { hlc, node: self.node, incarnation: self.incarnation }
     }
 
@@ -81,6 +87,11 @@ impl WriteStamps {
     /// [`ClockAhead`]. The clock is unchanged.
     pub(crate) fn observe(&self, theirs: Hlc, now: WallMicros) -> Result<Observed, ClockAhead> {
         self.lock().clock.observe(theirs, now)
+    }
+
+    /// A peer whose watermark has reached this has all writes so far.
+    pub(crate) fn last_write(&self) -> Hlc {
+        self.lock().last_write
     }
 
     /// The highest timestamp issued or observed.

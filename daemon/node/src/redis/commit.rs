@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use isochrone_command::{RedisBatch, Refusal};
 use isochrone_ident::NodeId;
-use isochrone_redis::internal::BatchProgress;
-use isochrone_redis::{Effect, Outcome, Reply};
+use isochrone_redis::internal::{BatchProgress, CommandResult};
+use isochrone_redis::{Effect, Outcome};
 use tokio::time::Instant;
 
 use super::execution::{Execution, Interruption, StrongRead, partly_applied};
@@ -32,7 +32,7 @@ impl Execution<'_> {
     /// Returns the values that a strong key had between their writes, for its watchers (R7).
     pub(super) fn run_followers(
         &mut self,
-        replies: &mut Vec<Reply>,
+        replies: &mut Vec<CommandResult>,
         outcome: &mut Outcome,
         mut bytes: usize,
     ) -> Result<WriteSteps, Refusal> {
@@ -73,17 +73,18 @@ impl Execution<'_> {
             }
             replies.extend(ran);
             outcome.effects.extend(later.effects);
-            outcome.messages.extend(later.messages);
         }
         Ok(steps)
     }
 
     /// There are no replies if it needs something that is not loaded.
-    fn run_follower(&mut self, follower: &RedisBatch) -> Result<(BatchProgress, Option<Vec<Reply>>), Refusal> {
+    fn run_follower(&mut self, follower: &RedisBatch) -> Result<(BatchProgress, Option<Vec<CommandResult>>), Refusal> {
         let may_take_long = self.may_take_long();
         self.keys.is_closed = true;
         let ran = self.with_batch(BatchProgress::new(self.path.state.seed()), |mut batch| {
-            let run = || follower.commands.iter().map(|arguments| batch.run(&borrowed(arguments)).ok()).collect();
+            batch.set_notice_level(follower.notice_level);
+            let run_one = |arguments: &Vec<Bytes>| batch.run(&borrowed(arguments)).ok().map(|reply| batch.result_of(reply));
+            let run = || follower.commands.iter().map(run_one).collect();
             let replies = run_long(may_take_long, run);
             (batch.suspend(), replies)
         });
@@ -91,7 +92,7 @@ impl Execution<'_> {
         ran
     }
 
-    /// Stores the effects, and publishes the messages.
+    /// Stores the effects.
     pub(super) async fn commit(&mut self, outcome: Outcome, steps: WriteSteps) -> Result<(), Interruption> {
         let Self { path, deadline, .. } = *self;
         let now_ms = self.keys.now_ms;
@@ -144,9 +145,6 @@ impl Execution<'_> {
         self.keys.clear();
         if !remote.is_empty() {
             Box::pin(path.apply_at_homes(&self.batch.database, remote, &mut self.home_locks, now_ms, deadline)).await?;
-        }
-        for (channel, payload) in outcome.messages {
-            path.publish(self.batch.database.channel_namespace(), channel, payload);
         }
         Ok(())
     }

@@ -12,13 +12,15 @@ use isochrone_command::internal::{MEMORY_POLL, MemoryBudget, MemoryCharge, UNCHA
 use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, Refusal};
 use isochrone_ident::{Key, NodeId};
 use isochrone_redis::Reply;
+use isochrone_redis::internal::CommandResult;
 use tokio::time::Instant;
 
 use super::execution::{Executed, Role};
-use super::forwarding::{Forwarded, UnderLocks};
+use super::forwarding::Forwarded;
 use super::hand_over::RouteTicket;
 use super::home_locks::HomeLocks;
 use super::index_order::PipelineRound;
+use super::messages::UnderLocks;
 use super::router::{KeyPlace, KeyRouter};
 use super::shape::BatchShape;
 use super::{BATCH_TIMEOUT, RedisPath};
@@ -27,7 +29,7 @@ use crate::cluster::view::ClusterView;
 use crate::options::Mutation;
 
 /// A reply for each command of a transaction, or for the first few of a pipeline. `None` if a watched key has changed.
-type Replies = Result<Option<Vec<Reply>>, Refusal>;
+type Replies = Result<Option<Vec<CommandResult>>, Refusal>;
 
 /// Where commands run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,13 +50,14 @@ struct HomePart {
     commands: Vec<usize>,
 }
 
-fn reply_bytes(replies: &[Reply]) -> usize {
-    replies.iter().map(Reply::encoded_bytes_max).sum()
+fn reply_bytes(replies: &[CommandResult]) -> usize {
+    replies.iter().map(CommandResult::bytes_max).sum()
 }
 
 fn part_of(batch: &RedisBatch, commands: Vec<Vec<Bytes>>) -> RedisBatch {
     let mut part = RedisBatch::new(Arc::clone(&batch.database), commands, batch.protocol);
     part.is_transaction = batch.is_transaction;
+    part.notice_level = batch.notice_level;
     part
 }
 
@@ -193,7 +196,7 @@ impl RedisPath {
             locks.homes.clear();
         }
         drop(locks);
-        let mut replies = vec![Reply::Nil; batch.commands.len()];
+        let mut replies = vec![CommandResult::from(Reply::Nil); batch.commands.len()];
         for (part, mut result) in parts.values().zip(results) {
             // Its replies do not fit in a message, or its home has failed.
             if matches!(result, Ok(Forwarded::Done(Executed::Declined))) {
@@ -265,10 +268,10 @@ impl RedisPath {
         Ok(Some(self.run_in_rounds(&batch).await))
     }
 
-    async fn run_in_rounds(self: &Arc<Self>, batch: &RedisBatch) -> Vec<Reply> {
+    async fn run_in_rounds(self: &Arc<Self>, batch: &RedisBatch) -> Vec<CommandResult> {
         // A read must take the same route as the writes of its key, or it could overtake them.
         let may_write = BatchShape::of(&batch.commands, &[]).may_write;
-        let mut replies = vec![Reply::Nil; batch.commands.len()];
+        let mut replies = vec![CommandResult::from(Reply::Nil); batch.commands.len()];
         let mut waiting = VecDeque::from_iter(0..batch.commands.len());
         let mut bytes = 0;
         let mut charge = MemoryCharge::new(&self.state.memory);
@@ -376,15 +379,17 @@ impl RedisPath {
 
     /// After a conflict, the batch moves to the owner of its first strong key. Contenders then take turns there, whereas retries from
     /// where they are would starve the most distant region. For a while, further writers of that key go there at once.
+    /// Blocking pops always do, because one push wakes them at all daemons.
     async fn run_contended(self: &Arc<Self>, batch: &RedisBatch) -> Replies {
         let deadline = Instant::now() + BATCH_TIMEOUT;
         let shape = BatchShape::of(&batch.commands, &batch.watched);
         let view = self.local.view.load_full();
         let namespace_of = |key: &Key| batch.database.namespace_of(key.as_bytes());
         let is_all_strong = shape.keys.iter().all(|key| view.is_strong(namespace_of(key)));
-        let slot = shape.keys.first().map(|key| ClusterView::slot(namespace_of(key), key.as_bytes()));
+        let slot = shape.pop_source.as_ref().or(shape.keys.first()).map(|key| ClusterView::slot(namespace_of(key), key.as_bytes()));
         let Some(slot) = slot else { return self.run_at((Route::Here, self.state.away.ticket()), batch, deadline).await };
-        if !(shape.may_write && !shape.overwrites && self.state.contended_slots.has(slot)) {
+        let is_contended = shape.may_write && !shape.overwrites && self.state.contended_slots.has(slot);
+        if !is_contended && shape.pop_source.is_none() {
             match self.execute(batch, Role::FirstTry, deadline).await? {
                 Executed::Ran(replies) => return Ok(Some(replies)),
                 Executed::Aborted => return Ok(None),
@@ -392,8 +397,7 @@ impl RedisPath {
                 Executed::Moved => {}
             }
         }
-        let strong = &self.strong_path.strong;
-        let route = match strong.configuration(slot).map(|configuration| strong.owner(&configuration)) {
+        let route = match self.owner_of(slot) {
             Some(owner) if is_all_strong && owner != self.local.id() && self.is_available(owner) => Route::Home(owner),
             _ => Route::Here,
         };

@@ -10,16 +10,16 @@ use bytes::Bytes;
 use isochrone_command::internal::{MEMORY_POLL, MemoryBudget};
 use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, Refusal};
 use isochrone_ident::{Key, NodeId};
-use isochrone_redis::internal::BatchProgress;
-use isochrone_redis::{Batch, Keyspace, Reply};
+use isochrone_redis::internal::{BatchProgress, CommandResult};
+use isochrone_redis::{Batch, Keyspace};
 use tokio::time::{Instant, sleep};
 
-use super::forwarding::UnderLocks;
 use super::home_locks::HomeLocks;
 use super::interpreters::{interpreter_for, run_long};
 use super::keyspace::{BatchKeys, Missing};
 use super::listing::ListingRequest;
 use super::local::LoadedKey;
+use super::messages::UnderLocks;
 use super::router::{KeyPlace, KeyRouter};
 use super::shape::{BatchShape, borrowed};
 use super::{BATCH_TIMEOUT, RedisPath, spec_of};
@@ -40,7 +40,7 @@ const QUICK_KEYS_MAX: usize = 1024;
 #[derive(Clone)]
 pub(super) enum Executed {
     /// A reply for each command, or for the first few of a pipeline.
-    Ran(Vec<Reply>),
+    Ran(Vec<CommandResult>),
     /// A watched key has changed.
     Aborted,
     /// Nothing was applied, and another daemon should run the batch.
@@ -233,7 +233,7 @@ impl<'a> Execution<'a> {
     }
 
     /// Runs and commits the commands. After an interruption other than a conflict, the loaded entries are unchanged.
-    async fn attempt(&mut self, seed: u64) -> Result<Vec<Reply>, Interruption> {
+    async fn attempt(&mut self, seed: u64) -> Result<Vec<CommandResult>, Interruption> {
         self.load_named_keys().await?;
         self.keys.now_ms = self.fixed_now_ms.unwrap_or_else(|| self.path.now_ms());
         self.check_watched()?;
@@ -278,15 +278,17 @@ impl<'a> Execution<'a> {
         self.shape.has_script || self.shape.keys.len() > QUICK_KEYS_MAX
     }
 
-    async fn run_commands(&mut self, progress: &mut BatchProgress, replies: &mut Vec<Reply>) -> Result<(), Interruption> {
+    async fn run_commands(&mut self, progress: &mut BatchProgress, replies: &mut Vec<CommandResult>) -> Result<(), Interruption> {
         let mut has_waited = false;
         loop {
             let commands = &self.commands[replies.len()..];
             let reply_bytes_max = if self.batch.is_transaction { usize::MAX } else { self.path.local.options.batch_bytes };
             let deadline = self.deadline;
             let may_take_long = self.may_take_long();
+            let notice_level = self.batch.notice_level;
             let stop;
             (*progress, stop) = self.with_batch(std::mem::take(progress), |mut batch| {
+                batch.set_notice_level(notice_level);
                 let stop = run_long(may_take_long, || run_until_stopped(&mut batch, commands, replies, reply_bytes_max, deadline));
                 (batch.suspend(), stop)
             })?;
@@ -381,8 +383,8 @@ impl<'a> Execution<'a> {
     }
 
     /// Whether the replies exceed a frame. Nothing is stored before the commit, so the sender can still run the batch itself.
-    fn is_too_large_to_forward(&self, replies: &[Reply]) -> bool {
-        replies.iter().map(Reply::encoded_bytes_max).sum::<usize>() > self.path.local.options.frame_bytes - (1 << 10)
+    fn is_too_large_to_forward(&self, replies: &[CommandResult]) -> bool {
+        replies.iter().map(CommandResult::bytes_max).sum::<usize>() > self.path.local.options.frame_bytes - (1 << 10)
     }
 }
 
@@ -395,13 +397,13 @@ enum BatchStop {
 fn run_until_stopped(
     batch: &mut Batch<'_>,
     commands: &[Vec<Bytes>],
-    replies: &mut Vec<Reply>,
+    replies: &mut Vec<CommandResult>,
     reply_bytes_max: usize,
     deadline: Instant,
 ) -> BatchStop {
     for arguments in commands {
         let Ok(reply) = batch.run(&borrowed(arguments)) else { return BatchStop::NotLoaded };
-        replies.push(reply);
+        replies.push(batch.result_of(reply));
         if Instant::now() >= deadline {
             return BatchStop::Deadline;
         } else if batch.reply_bytes() > reply_bytes_max {

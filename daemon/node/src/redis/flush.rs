@@ -102,7 +102,7 @@ impl RedisPath {
         Ok(self.flush_times())
     }
 
-    fn flush_times(&self) -> FlushTimes {
+    pub(super) fn flush_times(&self) -> FlushTimes {
         self.local.flushes.all().iter().map(|(ns, flush)| (ns.clone(), *flush)).collect()
     }
 

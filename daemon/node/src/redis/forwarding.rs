@@ -6,25 +6,19 @@ use std::sync::Arc;
 use bytes::Bytes;
 use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, Refusal};
 use isochrone_gossip::CallError;
-use isochrone_ident::{Namespace, NodeId, lock};
-use isochrone_redis::internal::decode_reply;
+use isochrone_ident::{NodeId, lock};
+use isochrone_redis::internal::{CommandResult, decode_reply};
 use isochrone_redis::{Protocol, Reply};
 use tokio::time::Instant;
 
 use super::RedisPath;
 use super::execution::{Executed, Role, partly_applied};
 use super::home_locks::HomeLocks;
-use super::messages::{ForwardedBatch, ForwardedOutcome, RedisRequest};
+use super::messages::{ForwardedBatch, ForwardedLevel, ForwardedNotice, ForwardedOptions, ForwardedOutcome, RedisRequest, UnderLocks};
 use super::shape::BatchShape;
+use crate::cluster::format::REDIS_NOTICES;
 use crate::eventual::announcements::is_announced;
 use crate::options::Mutation;
-
-/// Marks a batch as one home's part of a larger batch (C6).
-#[derive(Clone, Copy)]
-pub(super) struct UnderLocks {
-    pub(super) locks: u64,
-    pub(super) now_ms: i64,
-}
 
 /// The result of sending a batch to another daemon.
 pub(super) enum Forwarded {
@@ -84,11 +78,17 @@ impl RedisPath {
             clock: self.local.stamps.last(),
             flush: self.local.flushes.of(namespace),
         };
-        let request = match (under_locks, shared_channels) {
-            // A part of a batch has only writes. Its sender publishes the messages.
-            (Some(UnderLocks { locks, now_ms }), _) => RedisRequest::Commit { locks, now_ms, batch: forwarded },
-            (None, Some(channels)) => RedisRequest::RunWithChannels(forwarded, channels.clone()),
-            (None, None) => RedisRequest::Run(forwarded),
+        // Only daemons that know notices accept a cluster file with shared channels.
+        let request = if self.local.has_format(REDIS_NOTICES) || shared_channels.is_some() {
+            let notice_level = Some(ForwardedLevel(batch.notice_level));
+            RedisRequest::RunWithNotices(
+                forwarded,
+                ForwardedOptions { shared_channels: shared_channels.clone(), under_locks, notice_level },
+            )
+        } else if let Some(UnderLocks { locks, now_ms }) = under_locks {
+            RedisRequest::Commit { locks, now_ms, batch: forwarded }
+        } else {
+            RedisRequest::Run(forwarded)
         };
         let ticket = self.state.away.ticket();
         if self.local.options.has_planted_bug(Mutation::ResendForwarded) {
@@ -102,32 +102,42 @@ impl RedisPath {
             Ok(self.call_while_reachable(home, &request, deadline).await.unwrap_or(ForwardedOutcome::Declined))
         };
         let malformed = || Refusal::OutcomeUnknown { detail: format!("{home} sent a malformed reply").into() };
-        Ok(match outcome {
-            Ok(ForwardedOutcome::Ran { replies, clock }) => {
-                if replies.len() > batch.commands.len() || (replies.is_empty() && !batch.commands.is_empty()) {
-                    return Err(Refusal::OutcomeUnknown { detail: format!("{home} sent the wrong number of replies").into() });
-                }
-                // A flush or a plain write that follows must get a later version.
-                if shape.may_write && self.local.stamps.observe(clock, self.local.now()).is_ok() {
-                    lock(&self.state.forwarded).note(home, clock);
-                    self.record_forwarded(&batch.database, &shape.keys, (home, clock), deadline).await;
-                }
-                Forwarded::Done(Executed::Ran(replies.into_iter().map(decode_reply).collect::<Option<_>>().ok_or_else(malformed)?))
+        let (results, clock): (Option<Vec<_>>, _) = match outcome {
+            Ok(ForwardedOutcome::RanWithNotices { results, clock }) => {
+                let decode = |(reply, notices): (_, Vec<ForwardedNotice>)| {
+                    Some(CommandResult { reply: decode_reply(reply)?, notices: notices.into_iter().map(|notice| notice.0).collect() })
+                };
+                (results.into_iter().map(decode).collect(), clock)
             }
-            Ok(ForwardedOutcome::Aborted) => Forwarded::Done(Executed::Aborted),
-            Ok(ForwardedOutcome::Failed(error)) => match decode_reply(error) {
-                Some(Reply::Error(error)) => Forwarded::Failed(String::from_utf8_lossy(&error).into_owned()),
-                _ => return Err(malformed()),
-            },
-            Ok(ForwardedOutcome::Declined) => Forwarded::Done(Executed::Declined),
-            Ok(ForwardedOutcome::Busy) => Forwarded::Done(Executed::Moved),
+            Ok(ForwardedOutcome::Ran { replies, clock }) => {
+                let mut commands = batch.commands.iter();
+                let decode = |reply| Some(CommandResult::assumed(decode_reply(reply)?, commands.next()?, batch.notice_level));
+                (replies.into_iter().map(decode).collect(), clock)
+            }
+            Ok(ForwardedOutcome::Aborted) => return Ok(Forwarded::Done(Executed::Aborted)),
+            Ok(ForwardedOutcome::Failed(error)) => {
+                let Some(Reply::Error(error)) = decode_reply(error) else { return Err(malformed()) };
+                return Ok(Forwarded::Failed(String::from_utf8_lossy(&error).into_owned()));
+            }
+            Ok(ForwardedOutcome::Declined) => return Ok(Forwarded::Done(Executed::Declined)),
+            Ok(ForwardedOutcome::Busy) => return Ok(Forwarded::Done(Executed::Moved)),
             Ok(ForwardedOutcome::Away) => {
                 self.state.away.report(home, &ticket);
-                Forwarded::Done(Executed::Moved)
+                return Ok(Forwarded::Done(Executed::Moved));
             }
-            Err(error) if CallError::is_unsent(&error) => Forwarded::Done(Executed::Declined),
+            Err(error) if CallError::is_unsent(&error) => return Ok(Forwarded::Done(Executed::Declined)),
             Err(error) => return Err(Refusal::OutcomeUnknown { detail: format!("{home}: {error}").into() }),
-        })
+        };
+        let results = results.ok_or_else(malformed)?;
+        if results.len() > batch.commands.len() || (results.is_empty() && !batch.commands.is_empty()) {
+            return Err(Refusal::OutcomeUnknown { detail: format!("{home} sent the wrong number of replies").into() });
+        }
+        // A flush or a plain write that follows must get a later version.
+        if shape.may_write && self.local.stamps.observe(clock, self.local.now()).is_ok() {
+            lock(&self.state.forwarded).note(home, clock);
+            self.record_forwarded(&batch.database, &shape.keys, (home, clock), deadline).await;
+        }
+        Ok(Forwarded::Done(Executed::Ran(results)))
     }
 
     /// Runs a batch for another daemon's client.
@@ -135,8 +145,7 @@ impl RedisPath {
         self: &Arc<Self>,
         from: NodeId,
         forwarded: ForwardedBatch,
-        shared_channels: Option<Namespace>,
-        under_locks: Option<UnderLocks>,
+        ForwardedOptions { shared_channels, under_locks, notice_level }: ForwardedOptions,
         deadline: Instant,
     ) -> ForwardedOutcome {
         let mut database = RedisDatabase::new(0, forwarded.namespace);
@@ -152,6 +161,7 @@ impl RedisPath {
         let protocol = if forwarded.is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
         let mut batch = RedisBatch::new(Arc::new(database), forwarded.commands, protocol);
         batch.is_transaction = forwarded.is_transaction;
+        batch.notice_level = notice_level.as_ref().map(|level| level.0).unwrap_or_default();
         batch.watched = forwarded.watched.into_iter().map(|(key, version)| (key, KeyVersion(version))).collect();
         // The rest of the time is for the response, so that the sender learns that nothing was applied.
         let deadline = Instant::now() + deadline.saturating_duration_since(Instant::now()) * 9 / 10;
@@ -166,8 +176,13 @@ impl RedisPath {
             None => self.execute(&batch, role, deadline).await,
         };
         match executed {
-            Ok(Executed::Ran(replies)) => ForwardedOutcome::Ran {
-                replies: replies.iter().map(|reply| encoded(reply, protocol)).collect(),
+            Ok(Executed::Ran(results)) if notice_level.is_some() => {
+                let encode =
+                    |CommandResult { reply, notices }| (encoded(&reply, protocol), notices.into_iter().map(ForwardedNotice).collect());
+                ForwardedOutcome::RanWithNotices { results: results.into_iter().map(encode).collect(), clock: self.local.stamps.last() }
+            }
+            Ok(Executed::Ran(results)) => ForwardedOutcome::Ran {
+                replies: self.publish_all(&batch.database, results).iter().map(|reply| encoded(reply, protocol)).collect(),
                 clock: self.local.stamps.last(),
             },
             Ok(Executed::Aborted) => ForwardedOutcome::Aborted,

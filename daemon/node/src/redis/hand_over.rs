@@ -103,7 +103,7 @@ impl AwayHomes {
 }
 
 /// Returns whether the condition held by the deadline.
-async fn poll_until(deadline: Instant, mut condition: impl FnMut() -> bool) -> bool {
+pub(super) async fn poll_until(deadline: Instant, mut condition: impl FnMut() -> bool) -> bool {
     while !condition() {
         if Instant::now() >= deadline {
             return false;

@@ -9,6 +9,7 @@ use isochrone_config::NamespaceSpec;
 use isochrone_gossip::{Liveness, Peer};
 use isochrone_ident::{Hlc, Key, NodeId, SLOTS, Slot, lock};
 use isochrone_replica::Session;
+use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use super::RedisPath;
@@ -111,10 +112,15 @@ impl RedisPath {
         }
         slots.sort_unstable();
         slots.dedup();
-        let request = RedisRequest::Written { slots, home, clock };
-        let reachable = view.neighbours.iter().filter(|node| self.local.is_reachable(**node));
-        let calls = Vec::from_iter(reachable.map(|node| self.call_while_reachable::<()>(*node, &request, deadline)));
-        join_all(calls).await;
+        self.call_neighbours::<()>(&RedisRequest::Written { slots, home, clock }, deadline).await;
+    }
+
+    /// Calls the reachable daemons of this region, with a request that changes no key.
+    pub(super) async fn call_neighbours<T: DeserializeOwned>(&self, request: &RedisRequest, deadline: Instant) -> Vec<(NodeId, Option<T>)> {
+        let call = |node| async move { (node, self.call_while_reachable(node, request, deadline).await) };
+        let calls =
+            Vec::from_iter(self.local.view.load().neighbours.iter().copied().filter(|node| self.local.is_reachable(*node)).map(call));
+        join_all(calls).await
     }
 
     /// Whether reads go to the home. In a region without a replica of its own, a read copy saves the round trip.

@@ -7,8 +7,8 @@ use isochrone_command::{KeyVersion, Level, RedisDatabase, Refusal};
 use isochrone_config::{Mode, NamespaceSpec, Retention};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros, lock};
 use isochrone_quorum::Revision;
-use isochrone_redis::internal::Property;
-use isochrone_redis::{Batch, Command, Effect, Entry, Keyspace, NotLoaded, Reply, ScanPage, Value};
+use isochrone_redis::internal::{CommandResult, NoticeLevel, Property};
+use isochrone_redis::{Batch, Command, Effect, Entry, Keyspace, NotLoaded, ScanPage, Value};
 use isochrone_replica::internal::{after_collected, delete, deleted_unread, edit};
 use isochrone_replica::{EditStamp, Record, RedisObject};
 use isochrone_store::internal::{ReplicaStore, ReplicatedCache};
@@ -139,7 +139,13 @@ impl Keyspace for SingleKey<'_, '_> {
 impl RedisPath {
     /// The fast path: runs a command on one local key, if it only reads or the key is evictable. It gives up wherever the slow path
     /// would wait or fail.
-    pub(crate) fn try_run(&self, database: &RedisDatabase, command: &Command, arguments: &[&[u8]]) -> Option<Reply> {
+    pub(crate) fn try_run(
+        &self,
+        database: &RedisDatabase,
+        command: &Command,
+        arguments: &[&[u8]],
+        level: NoticeLevel,
+    ) -> Option<CommandResult> {
         let mut keys = command.keys(arguments);
         let (key, view) = (keys.next(), self.local.view.load());
         let is_slow = keys.next().is_some() || command.is_script() || command.needs_strong_keys() || command.has(Property::MeasuresRecord);
@@ -151,11 +157,12 @@ impl RedisPath {
         let run = |loaded: Option<&mut LoadedKey<'_>>, now_ms| {
             let mut keyspace = SingleKey { path: self, ns: &spec.name, loaded, now_ms };
             let mut batch = Batch::new(&mut keyspace, &interpreter, &limits, now_ms, self.state.seed());
+            batch.set_notice_level(level);
             let reply = batch.run_resolved(command, arguments).ok()?;
             if batch.reply_bytes() > UNCHARGED_BYTES && !self.state.memory.has_room(batch.reply_bytes()) {
                 return None;
             }
-            Some((reply, batch.commit().effects))
+            Some((batch.result_of(reply), batch.commit().effects))
         };
         let Some(key) = key else {
             return (!command.may_write()).then(|| run(None, self.now_ms()))?.map(|(reply, _)| reply);

@@ -1,8 +1,11 @@
 //! The messages of [`crate::wire::REDIS`].
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use isochrone_ident::{Hlc, Key, Namespace, NodeId, Slot, Version};
-use isochrone_replica::Record;
+use isochrone_redis::internal::{Notice, NoticeLevel};
+use isochrone_replica::{Opening, Position, Record};
 use serde::{Deserialize, Serialize};
 
 /// The time of the latest flush of each namespace.
@@ -30,10 +33,68 @@ pub(super) enum RedisRequest {
     HandOver(HandOverStep),
     /// Like `Lock`, for keys that the sender deletes. A string or a hash comes as an empty string. Since cluster format 7.
     LockToDelete(LockRequest),
-    /// Like `Run`, in a database that publishes on the channels of this other namespace. Only 0.6.0 and later have such databases.
-    RunWithChannels(ForwardedBatch, Namespace),
+    /// Replaces `Run` and `Commit`. The sender gets the notices, and publishes the messages. Since cluster format 8.
+    RunWithNotices(ForwardedBatch, ForwardedOptions),
     /// A neighbour has written to these slots at a home in another region, whose clock this was afterwards (R3). Since cluster format 8.
     Written { slots: Vec<Slot>, home: NodeId, clock: Hlc },
+    /// The response is the [`EarlierWrites`] of the receiver's clients (R13). This variant and the later ones exist since cluster format 8.
+    EarlierWrites,
+    /// The response is an [`Arrival`], once the receiver's store has these writes.
+    AwaitArrival(EarlierWrites),
+    /// The receiver responds with `true` once its clients can read these writes.
+    AwaitReadable(EarlierWrites),
+}
+
+/// The writes that a message follows.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct EarlierWrites {
+    /// What each daemon has accepted up to this time.
+    pub(super) accepted: BTreeMap<NodeId, Hlc>,
+    pub(super) flushes: FlushTimes,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Arrival {
+    TimedOut,
+    /// With the position after the writes' invalidations, if the sender holds read copies.
+    Arrived(Option<(Opening, Position)>),
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct ForwardedOptions {
+    pub(super) shared_channels: Option<Namespace>,
+    pub(super) under_locks: Option<UnderLocks>,
+    /// With `None`, the receiver publishes the messages itself.
+    pub(super) notice_level: Option<ForwardedLevel>,
+}
+
+/// Marks a batch as one home's part of a larger batch (C6).
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct UnderLocks {
+    pub(super) locks: u64,
+    pub(super) now_ms: i64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ForwardedLevel(#[serde(with = "LevelLayout")] pub(super) NoticeLevel);
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "NoticeLevel")]
+enum LevelLayout {
+    Messages,
+    Changes,
+    Reads,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ForwardedNotice(#[serde(with = "NoticeLayout")] pub(super) Notice);
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Notice")]
+enum NoticeLayout {
+    Message { channel: Bytes, payload: Bytes },
+    Changed(Bytes),
+    Read { key: Bytes, ttl_ms: Option<u64> },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -103,9 +164,19 @@ pub(super) enum ForwardedOutcome {
     Busy,
     /// Nothing was run, because another replica stands in for the receiver. Since cluster format 4.
     Away,
+    /// Like `Ran`, with each reply's notices. Since cluster format 8.
+    RanWithNotices { results: Vec<(Bytes, Vec<ForwardedNotice>)>, clock: Hlc },
 }
 
-/// A message on the stream of published messages.
+/// A frame of [`crate::wire::MESSAGES`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum MessageFrame {
+    Message(PublishedMessage),
+    /// The next messages follow these writes.
+    After(EarlierWrites),
+}
+
+/// Before cluster format 8, it is a frame of [`crate::wire::REDIS`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct PublishedMessage {
     pub(super) ns: Namespace,

@@ -28,6 +28,7 @@ mod listing;
 mod loading;
 mod local;
 mod lock_keys;
+mod message_order;
 mod messages;
 mod moved_homes;
 #[cfg(test)]
@@ -54,21 +55,22 @@ use isochrone_config::{ByteSize, NamespaceSpec};
 use isochrone_gossip::{Call, CallError, PeerBytes};
 use isochrone_ident::{Key, Namespace, NodeId, is_cache_database};
 use isochrone_placement::Placement;
-use isochrone_redis::{Command, Limits, Reply, ScriptCache};
+use isochrone_redis::internal::CommandResult;
+use isochrone_redis::{Command, Limits, ScriptCache};
 use isochrone_replica::Session;
 use isochrone_store::Store;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 pub(crate) use self::flush::spread_flushes;
-use self::forwarding::UnderLocks;
 use self::groups::{ContendedSlots, KeyQueues};
 use self::hand_over::AwayHomes;
 use self::home_locks::GrantedLocks;
 use self::homes::RecentWrites;
 use self::listing::{LARGE_LISTINGS_MAX, ScanCursors};
 use self::lock_keys::LockKeys;
-use self::messages::RedisRequest;
+use self::message_order::MessageOrder;
+use self::messages::{ForwardedOptions, RedisRequest, UnderLocks};
 use self::publish::PeerQueues;
 use self::shape::command_of;
 use self::statistics::DatabaseCounts;
@@ -136,6 +138,7 @@ pub(crate) struct RedisState {
     listing_turns: tokio::sync::Semaphore,
     database_counts: DatabaseCounts,
     peer_queues: PeerQueues,
+    message_order: MessageOrder,
     peer_subscriptions: PeerSubscriptions,
     /// Held while flush times are written to disk.
     flushing: tokio::sync::Mutex<()>,
@@ -167,6 +170,7 @@ impl RedisState {
             listing_turns: tokio::sync::Semaphore::new(LARGE_LISTINGS_MAX),
             database_counts: DatabaseCounts::default(),
             peer_queues: PeerQueues::default(),
+            message_order: MessageOrder::default(),
             peer_subscriptions: PeerSubscriptions::default(),
             flushing: tokio::sync::Mutex::default(),
             flushed: tokio::sync::Notify::new(),
@@ -195,9 +199,9 @@ impl RedisPath {
     }
 
     /// Refuses each of these commands (R11).
-    pub(crate) fn refuse<'a>(&self, commands: impl IntoIterator<Item = &'a Vec<Bytes>>, error: &str) -> Vec<Reply> {
+    pub(crate) fn refuse<'a>(&self, commands: impl IntoIterator<Item = &'a Vec<Bytes>>, error: &str) -> Vec<CommandResult> {
         let name = |arguments: &Vec<Bytes>| command_of(arguments).map_or("unknown", Command::name);
-        commands.into_iter().map(|arguments| self.state.refused.refuse(name(arguments), error)).collect()
+        commands.into_iter().map(|arguments| self.state.refused.refuse(name(arguments), error).into()).collect()
     }
 
     pub(crate) fn now_ms(&self) -> i64 {
@@ -249,14 +253,16 @@ impl RedisPath {
     /// Serves [`wire::REDIS`].
     pub(crate) async fn serve(self: &Arc<Self>, from: NodeId, body: &PeerBytes, deadline: Instant) -> Result<Bytes, ExchangeError> {
         Ok(match wire::read(body)? {
-            RedisRequest::Run(batch) => wire::encode(&self.run_forwarded(from, batch, None, None, deadline).await),
-            RedisRequest::RunWithChannels(batch, channels) => {
-                wire::encode(&self.run_forwarded(from, batch, Some(channels), None, deadline).await)
-            }
+            RedisRequest::Run(batch) => wire::encode(&self.run_forwarded(from, batch, ForwardedOptions::default(), deadline).await),
+            RedisRequest::RunWithNotices(batch, options) => wire::encode(&self.run_forwarded(from, batch, options, deadline).await),
+            RedisRequest::EarlierWrites => wire::encode(&self.writes_so_far()),
+            RedisRequest::AwaitArrival(writes) => wire::encode(&self.await_arrival(from, &writes, deadline).await),
+            RedisRequest::AwaitReadable(writes) => wire::encode(&self.await_readable(&writes, deadline).await),
             RedisRequest::Lock(request) => wire::encode(&self.grant_locks(from, request, false, deadline).await),
             RedisRequest::LockToDelete(request) => wire::encode(&self.grant_locks(from, request, true, deadline).await),
             RedisRequest::Commit { locks, now_ms, batch } => {
-                wire::encode(&self.run_forwarded(from, batch, None, Some(UnderLocks { locks, now_ms }), deadline).await)
+                let options = ForwardedOptions { under_locks: Some(UnderLocks { locks, now_ms }), ..ForwardedOptions::default() };
+                wire::encode(&self.run_forwarded(from, batch, options, deadline).await)
             }
             RedisRequest::Unlock(locks) => {
                 self.state.granted.take(from, locks);

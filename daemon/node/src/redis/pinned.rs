@@ -3,7 +3,9 @@
 use isochrone_ident::Key;
 use isochrone_pins::MessagePins;
 
-use super::messages::{FlushTimes, ForwardedOutcome, LockOutcome, PublishedMessage, RedisRequest, SubscriptionUpdate};
+use super::messages::{
+    Arrival, FlushTimes, ForwardedOutcome, LockOutcome, MessageFrame, PublishedMessage, RedisRequest, SubscriptionUpdate,
+};
 
 #[test]
 fn m3_messages_keep_their_bytes() {
@@ -15,5 +17,7 @@ fn m3_messages_keep_their_bytes() {
         .message::<Option<Key>>("cursor-position", [])
         .message::<PublishedMessage>("published-message", [])
         .message::<SubscriptionUpdate>("subscription-update", [])
+        .message::<MessageFrame>("message-frame", [])
+        .message::<Arrival>("arrival", [])
         .check("redis");
 }

@@ -21,6 +21,8 @@ pub(super) struct BatchShape {
     pub(super) keys: BTreeSet<Key>,
     pub(super) may_write: bool,
     pub(super) has_script: bool,
+    /// The first source of a blocking pop.
+    pub(super) pop_source: Option<Key>,
     /// Whether one of them names no key. It may list keys, or must follow all earlier writes.
     pub(super) has_keyless: bool,
     /// Whether their replies and effects are the same whatever the keys hold.
@@ -39,6 +41,7 @@ impl BatchShape {
             keys: BTreeSet::new(),
             may_write: false,
             has_script: false,
+            pop_source: None,
             has_keyless: false,
             overwrites: watched.is_empty(),
             needs_no_state: watched.is_empty(),
@@ -52,6 +55,9 @@ impl BatchShape {
             shape.may_write |= command.may_write();
             shape.only_inspects &= command.only_inspects();
             shape.ignores_strings &= command.only_inspects() && !command.has(Property::MeasuresRecord);
+            if command.block_timeout(&arguments).is_some() {
+                shape.pop_source = command.keys(&arguments).next().and_then(|key| Key::long(key).ok());
+            }
             shape.has_script |= command.is_script();
             shape.has_keyless |= command.keys(&arguments).next().is_none();
             shape.overwrites &= command.overwrites(&arguments);

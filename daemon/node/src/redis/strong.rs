@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isochrone_command::{
-    Condition, KeyRequirement, Level, Matcher, Object, Preconditions, ReadCommand, Refusal, TransactionAct, TransactionCommand,
-    TransactionOp, WriteCommand, WriteOp,
+    Condition, KeyRequirement, Level, Matcher, Object, Preconditions, ReadCommand, RedisDatabase, Refusal, TransactionAct,
+    TransactionCommand, TransactionOp, WriteCommand, WriteOp,
 };
-use isochrone_ident::{Key, Namespace, Slot, WallMicros};
+use isochrone_ident::{Key, Namespace, NodeId, Slot, WallMicros};
 use isochrone_quorum::KeyName;
 use isochrone_redis::{Effect, Value};
 use isochrone_replica::{Live, Record, Session, State};
@@ -27,6 +27,7 @@ const KEYS_MAX: usize = 256;
 pub(super) const NAME_BYTES_MAX: usize = 512 << 10;
 /// A copy is as old as the start of its write, which can take a few round trips.
 const GUESS_AGE_MAX_MS: u64 = 1000;
+const READ_RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// The TTLs that this module passes on count from here, so that deadlines are exact.
 const TTL_ORIGIN: WallMicros = WallMicros(0);
 
@@ -45,8 +46,15 @@ impl RedisPath {
     pub(super) async fn load_strong(&self, loaded: &mut LoadedKey<'_>, is_watched: bool, deadline: Instant) -> Result<(), Refusal> {
         let (ns, key) = (loaded.spec.name.clone(), loaded.key.clone());
         let command = ReadCommand { ns, key, level: Level::Strong, for_update: false, session: None, deadline };
-        let read = Box::pin(self.strong_path.read_with_revision(loaded.spec, command, is_watched)).await;
-        let (served, revision) = read.map_err(|refusal| self.explain_timeout(refusal, &[loaded.slot]))?;
+        let (served, revision) = loop {
+            match Box::pin(self.strong_path.read_with_revision(loaded.spec, command.clone(), is_watched)).await {
+                Err(refusal) if self.is_contention(&refusal, &[loaded.slot]) => tokio::time::sleep(READ_RETRY_PAUSE).await,
+                read => break read?,
+            }
+            if Instant::now() >= deadline {
+                return Err(Refusal::DeadlineBefore);
+            }
+        };
         // An older daemon may check the version, and has the same one for all missing keys.
         if served.object.is_none() && self.local.has_format(REDIS_LISTS) {
             loaded.missing_since = revision;
@@ -55,10 +63,28 @@ impl RedisPath {
         Ok(())
     }
 
+    pub(crate) fn can_block_on(&self, database: &RedisDatabase, keys: &[Key]) -> bool {
+        let view = self.local.view.load();
+        keys.iter().all(|key| view.is_strong(database.namespace_of(key.as_bytes())))
+            && check_key_limits(&Vec::from_iter(keys)).is_ok()
+            && self.local.has_format(REDIS_LISTS)
+    }
+
+    pub(super) fn owner_of(&self, slot: Slot) -> Option<NodeId> {
+        let strong = &self.strong_path.strong;
+        strong.configuration(slot).map(|configuration| strong.owner(&configuration))
+    }
+
+    /// The time for a read and a write, here or at the slot's owner. `None` without a reachable majority.
+    pub(crate) fn quorum_write_time(&self, slot: Slot) -> Option<Duration> {
+        let strong = &self.strong_path.strong;
+        let to_owner = Duration::from_micros(self.owner_of(slot).and_then(|owner| strong.round_trip_micros(owner)).unwrap_or(0));
+        Some((2 * strong.quorum_timeout(slot)?).max(4 * to_owner).min(BATCH_TIMEOUT / 4))
+    }
+
     /// Rounds also time out if they keep losing to others, or start late. Only an unreachable majority is an outage.
-    fn explain_timeout(&self, refusal: Refusal, slots: &[Slot]) -> Refusal {
-        let has_majorities = slots.iter().all(|slot| self.strong_path.strong.quorum_timeout(*slot).is_some());
-        if has_majorities && matches!(refusal, Refusal::NoQuorum { .. }) { Refusal::DeadlineBefore } else { refusal }
+    fn is_contention(&self, refusal: &Refusal, slots: &[Slot]) -> bool {
+        matches!(refusal, Refusal::NoQuorum { .. }) && slots.iter().all(|slot| self.quorum_write_time(*slot).is_some())
     }
 
     /// Slows the writers of a key to the rate that it can take. Redis clients do not expect an error for writing too fast.
@@ -133,12 +159,13 @@ impl RedisPath {
         }
         let slots = Vec::from_iter(keys.iter().map(|(loaded, _)| loaded.slot));
         // A write that the deadline cuts short has an unknown outcome.
-        let needed = slots.iter().filter_map(|slot| self.strong_path.strong.quorum_timeout(*slot)).max().unwrap_or_default();
-        if !writes.is_empty() && Instant::now() + (2 * needed).min(BATCH_TIMEOUT / 4) > deadline {
+        let needed = slots.iter().filter_map(|slot| self.quorum_write_time(*slot)).max().unwrap_or_default();
+        if !writes.is_empty() && Instant::now() + needed > deadline {
             return Err(Refusal::DeadlineBefore);
         }
+        let as_conflict = |refusal| if self.is_contention(&refusal, &slots) { Ok(false) } else { Err(refusal) };
         if keys.len() > 1 {
-            return self.transact(conditions, writes, deadline).await.map_err(|refusal| self.explain_timeout(refusal, &slots));
+            return self.transact(conditions, writes, deadline).await.or_else(as_conflict);
         }
         // One read is linearizable by itself.
         let Some((ns, key, op)) = writes.pop() else { return Ok(true) };
@@ -151,7 +178,7 @@ impl RedisPath {
         };
         match self.write_strong(ns, key, op, preconditions, steps, deadline).await {
             Err(Refusal::PreconditionFailed { .. } | Refusal::RingFull { .. }) => Ok(false),
-            Err(refusal) => Err(self.explain_timeout(refusal, &slots)),
+            Err(refusal) => as_conflict(refusal),
             Ok(()) => Ok(true),
         }
     }

@@ -60,6 +60,8 @@ pub(super) struct WatchHub {
     joins: Vec<JoinRequest>,
     /// Whether a listener has joined. The hub then also follows the region's other daemons, which may be the homes of its keys.
     has_listeners: bool,
+    /// Whether enough peers were followed at the last tick to miss no change.
+    had_sources: bool,
     /// The versions that were delivered to all watchers.
     delivered: DeliveredVersions,
     /// The versions that were delivered only to resumed watchers. They may be later than those in `delivered`.
@@ -102,6 +104,7 @@ impl WatchHub {
             watchers: HubWatchers::new(Arc::clone(&context.watches.count)),
             joins: Vec::new(),
             has_listeners: false,
+            had_sources: false,
             delivered: DeliveredVersions::new(keys_max),
             ahead: DeliveredVersions::new(keys_max),
             reading: HubReads::default(),
@@ -441,6 +444,11 @@ impl WatchHub {
     /// Periodic work, about ten times a second.
     fn tick(&mut self) {
         self.turn += 1;
+        let has_sources = self.sources.are_sufficient(|node| node == self.context.local.id() || self.peers.is_up(node));
+        if self.had_sources && !has_sources {
+            self.notify_missed();
+        }
+        self.had_sources = has_sources;
         self.expire();
         self.advance_coverage();
         self.is_past_rings &= self.coverage.of_all().wall().plus_millis(RING_MS) < self.context.local.now();

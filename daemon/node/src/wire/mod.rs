@@ -83,7 +83,7 @@ pub(crate) const FILE_LEVEL: ServiceId = ServiceId(47);
 pub(crate) const CERTIFICATES: ServiceId = ServiceId(48);
 /// Watermarks of members without a stream (E14). The request is a [`WatermarkRequest`], and the response an optional [`WatermarkReport`].
 pub(crate) const WATERMARKS: ServiceId = ServiceId(49);
-/// Calls for Redis commands, and the stream of published messages. Since cluster format 3.
+/// Calls for Redis commands, since cluster format 3. Before format 8, also the stream of published messages.
 pub(crate) const REDIS: ServiceId = ServiceId(50);
 /// The versions of a cache's recent entries. Only release 0.5.0 calls it.
 pub(crate) const REVALIDATE: ServiceId = ServiceId(51);
@@ -101,6 +101,8 @@ pub(crate) const RENEW_HTTPS: ServiceId = ServiceId(57);
 pub(crate) const EVICTABLE: ServiceId = ServiceId(58);
 /// Like [`PULL`], without the bytes that replication would not send either (C8). Since cluster format 8.
 pub(crate) const PULL_KEYS: ServiceId = ServiceId(59);
+/// The stream of published messages, with the writes that they follow (R13). Since cluster format 8.
+pub(crate) const MESSAGES: ServiceId = ServiceId(60);
 
 /// Watermarks that hold for every receiver: of one member, or the minimum of several.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,35 +4,13 @@ use std::time::Duration;
 
 use super::arguments::owned;
 use super::lists::{self, End};
-use super::{Arguments, Command, sorted_sets};
+use super::{Arguments, sorted_sets};
 use crate::batch::Batch;
 use crate::failure::{Result, error};
 use crate::number::parse_bound;
 use crate::reply::Reply;
 
-/// What a blocking command takes.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum PopKind {
-    Element(End),
-    Elements,
-    Member,
-    Members,
-    /// An element, which it pushes to another list.
-    Move,
-}
-
-impl Command {
-    /// For a blocking command, how long this call may wait. [`Duration::MAX`] is no limit.
-    #[doc(hidden)]
-    pub fn block_timeout(&self, arguments: &[&[u8]]) -> Option<Duration> {
-        match self.pop? {
-            PopKind::Elements | PopKind::Members => parse_timeout(arguments.get(1)?).ok(),
-            PopKind::Element(_) | PopKind::Member | PopKind::Move => parse_timeout(arguments.last()?).ok(),
-        }
-    }
-}
-
-fn parse_timeout(argument: &[u8]) -> Result<Duration> {
+pub(super) fn parse_timeout(argument: &[u8]) -> Result<Duration> {
     let seconds = parse_bound(argument).ok_or(error("ERR timeout is not a float or out of range"))?;
     if seconds < 0.0 {
         return Err(error("ERR timeout is negative"));

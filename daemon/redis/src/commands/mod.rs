@@ -5,6 +5,7 @@
 pub(crate) mod arguments;
 mod bit_fields;
 mod blocking;
+pub(crate) mod blocking_pop;
 mod collection;
 mod expiry;
 mod hashes;
@@ -21,7 +22,7 @@ mod strings;
 mod table;
 pub(crate) mod unsupported;
 
-use self::blocking::PopKind;
+use self::blocking_pop::PopKind;
 use self::properties::{Properties, Property};
 use crate::batch::Batch;
 use crate::failure::{Result, excerpt, wrong_arity};
@@ -198,6 +199,7 @@ impl Command {
     }
 
     pub(crate) fn run(&self, batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+        batch.progress.is_read_only = self.access == Access::Read;
         batch.progress.is_only_if_missing = self.is_only_if_missing(arguments);
         if self.needs_strong_keys() {
             self.keys(arguments).try_for_each(|key| batch.require_strong(self.name, key))?;

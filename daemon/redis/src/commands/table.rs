@@ -1,7 +1,7 @@
 //! The list of commands.
 
 use super::Access::{self, Publish, Read, Script, Write};
-use super::blocking::PopKind;
+use super::blocking_pop::PopKind;
 use super::lists::End;
 use super::properties::Properties;
 use super::properties::Property::{

@@ -179,3 +179,24 @@ fn a_long_pattern_is_not_matched_against_a_huge_member() {
     assert!(database.call(&format!("sscan set 0 match *{}", "x".repeat(2000))).contains("pattern is too long"));
     assert_eq!(database.strings("sscan set 0 match *x"), ["0"]);
 }
+
+#[test]
+fn r12_every_blocking_pop_can_be_undone_with_its_order_scores_and_expiry() {
+    let pops = "blpop none list 0; brpop one 0; blmpop 0 2 none list right count 2; blmpop 0 1 list left count 9; bzpopmin none scores 0;
+        bzmpop 0 2 none scores max count 9; brpoplpush list one 0; blmove one list left right 0; blmove list list left right 0;
+        blmove list none right left 0";
+    for line in pops.split(';') {
+        let mut database = Database::new();
+        database.run(&["rpush list a b c", "rpush one a", "zadd scores 0.1 a inf b", "expire one 9", "expire scores 9"].map(words));
+        let before = database.replica.clone();
+        let arguments = Vec::from_iter(line.trim().split(' ').map(str::as_bytes));
+        let command = isochrone_redis::Command::resolve(&arguments).expect("a command");
+        let pop = isochrone_redis::internal::BlockingPop::parse(command, &arguments).expect("a pop");
+        let source = pop.sources().last().expect("a source");
+        let reply = database.run(&[pop.call_on(source).into_iter().map(Vec::from).collect()]).remove(0);
+        assert_ne!(database.replica, before, "{line}");
+        let put_back = pop.put_back(source, before[source].expires_at_ms.unwrap_or(-1), &reply);
+        database.run(&[put_back.into_iter().map(Vec::from).collect()]);
+        assert_eq!(database.replica, before, "{line}");
+    }
+}

@@ -16,7 +16,7 @@ use crate::support::{Words, words};
 use crate::{PROTOCOLS, compare_generated, seeds};
 
 /// An evictable, a durable and a strong namespace.
-const DATABASES: [u8; 3] = [0, 1, STRONG_DATABASE];
+pub(crate) const DATABASES: [u8; 3] = [0, 1, STRONG_DATABASE];
 const STRONG_DATABASE: u8 = 2;
 
 /// Commands that depend on the state of their connection, and some that change keys. Each has exactly one reply.
@@ -25,14 +25,14 @@ const SESSION_COMMANDS: &str = "
     sadd b x; expire a 100000; persist a; mget a b; ping; ping x; echo x; get; nothing x; multi x; client setname n; client getname; dbsize";
 
 /// A running `isochrone dev`. Its daemons exit when it does.
-struct Cluster {
+pub(crate) struct Cluster {
     process: Child,
     addresses: Vec<String>,
     _directory: tempfile::TempDir,
 }
 
 impl Cluster {
-    fn start(regions: u8) -> Self {
+    pub(crate) fn start(regions: u8) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         let mut command = Command::new(std::env::var_os("ISOCHRONE_BINARY").expect("ISOCHRONE_BINARY, which tests/oracle/run sets"));
         command.args(["dev", "-o", "json", "--port-base", "0", "--delay-scale", "0", "--regions", &regions.to_string(), "--data-dir"]);
@@ -45,7 +45,7 @@ impl Cluster {
     }
 
     /// Connects to the first daemon, and empties the database.
-    fn connect(&self, database: u8, protocol: Protocol) -> Connection {
+    pub(crate) fn connect(&self, database: u8, protocol: Protocol) -> Connection {
         let stream = TcpStream::connect(&self.addresses[0]).expect("a connection");
         stream.set_read_timeout(Some(REPLY_TIMEOUT)).expect("a timeout");
         let mut connection = Connection::new(stream, protocol);

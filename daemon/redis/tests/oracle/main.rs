@@ -5,6 +5,7 @@ mod generator;
 mod pair;
 mod redis;
 mod scripts;
+mod streams;
 #[path = "../support/mod.rs"]
 mod support;
 

@@ -80,12 +80,16 @@ impl Connection {
 
     /// Sends all commands before it reads a reply.
     pub(crate) fn pipeline(&mut self, commands: &[Words]) -> Vec<Frame> {
+        self.write(commands);
+        commands.iter().map(|_| self.receive()).collect()
+    }
+
+    pub(crate) fn write(&mut self, commands: &[Words]) {
         let mut request = Vec::new();
         for command in commands {
             Reply::Array(command.iter().map(|word| Reply::Bulk(word.clone().into())).collect()).encode(Protocol::Resp2, &mut request);
         }
         self.0.get_mut().write_all(&request).expect("a connection");
-        commands.iter().map(|_| self.receive()).collect()
     }
 
     /// Runs one command, or several in `MULTI`.

@@ -115,6 +115,10 @@ impl CopyAnnouncer {
         Some(subscriber.source.ticket(watermark))
     }
 
+    pub(super) fn position(&self, peer: NodeId) -> Option<(Opening, Position)> {
+        lock(&self.subscribers).get(&peer).map(|subscriber| (subscriber.opening, subscriber.source.heartbeat(Hlc::ZERO).position))
+    }
+
     fn add(&self, peer: NodeId, opening: Opening, slots: &[Slot]) {
         if let Some(subscriber) = lock(&self.subscribers).get_mut(&peer).filter(|there| there.opening == opening) {
             for &slot in slots {

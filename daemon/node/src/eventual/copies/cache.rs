@@ -60,7 +60,7 @@ impl StreamState {
 
     /// The last heartbeat. A concurrent update may pair the newer position with the older watermark. That is safe, because the older
     /// watermark also holds at the newer position.
-    fn heartbeat(&self) -> CopyHeartbeat {
+    pub(super) fn heartbeat(&self) -> CopyHeartbeat {
         let watermark = self.watermark();
         CopyHeartbeat { position: Position(self.position.load(Ordering::Acquire)), shown: watermark }
     }

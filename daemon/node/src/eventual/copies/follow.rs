@@ -96,6 +96,11 @@ impl CopyHolder {
         self.streams.shown_by_all(|replica| self.peers.get(&replica).is_some_and(|peer| peer.is_replica))
     }
 
+    pub(super) fn is_behind(&self, replica: NodeId, (opening, position): (Opening, Position)) -> bool {
+        let stream = self.peers.get(&replica).and_then(|peer| peer.stream_state.as_ref());
+        stream.is_some_and(|stream| stream.is_live() && stream.opening == opening && stream.heartbeat().position < position)
+    }
+
     /// The number of active streams.
     pub(crate) fn live_count(&self) -> usize {
         self.streams.live().count()

@@ -37,7 +37,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use isochrone_command::admin::{CopiesView, CopyStream};
 use isochrone_ident::{Hlc, NodeId, Slot, lock};
-use isochrone_replica::{CopyTicket, Opening, copy_age_ms};
+use isochrone_replica::{CopyTicket, Opening, Position, copy_age_ms};
 use isochrone_store::Changed;
 use metrics::{Unit, describe_counter, describe_gauge};
 use tokio::sync::{Notify, watch};
@@ -127,6 +127,16 @@ impl ReadCopies {
     /// Issues the ticket for a subscriber's read. See [`CopyAnnouncer::ticket`].
     pub(crate) fn ticket(&self, peer: NodeId, opening: Opening, slot: Slot, watermark: Hlc, served_fingerprint: u64) -> Option<CopyTicket> {
         self.announcer.ticket(peer, opening, slot, watermark, served_fingerprint)
+    }
+
+    /// The last invalidation that was queued for `peer`, if it holds copies.
+    pub(crate) fn announced_to(&self, peer: NodeId) -> Option<(Opening, Position)> {
+        self.announcer.position(peer)
+    }
+
+    /// Whether copies from `replica` may be served although the invalidations that it has `announced` have not been applied.
+    pub(crate) fn is_behind(&self, replica: NodeId, announced: (Opening, Position)) -> bool {
+        lock(&self.holder).is_behind(replica, announced)
     }
 
     /// The highest stable time that this daemon may promise, given the copies that it holds.
