@@ -142,6 +142,10 @@ def own_suite(*command: str) -> Callable[[Path, Path, int], list[str]]:
     return lambda *_: [*command[:-1], str(HERE / command[-1])]
 
 
+def own_test(name: str) -> Callable[[Path, Path, int], list[str]]:
+    return own_suite(*PYTEST, "-p", "no:django", "--noconftest", "-o", f"pythonpath={HERE.parent}", "-k", f"test_{name}_", "test_own.py")
+
+
 # Symfony validates keys only with assertions on.
 PHPUNIT = ("php", "-d", "zend.assertions=1", "/usr/bin/phpunit", "--do-not-cache-result", "--log-junit", "results.xml")
 SUITES = [
@@ -155,4 +159,9 @@ SUITES = [
     Suite("rate-limiter-flexible", "11.7.1", STRONG, own_suite(*MOCHA, "rate_limiter.js")),
     Suite("redlock", "4.2.0", STRONG, redlock),
     Suite("socket.io", "4.8.4", CACHE, own_suite(*MOCHA, "socket_io.js")),
+    Suite("sidekiq", "6.4", STRONG, own_test("sidekiq")),
+    Suite("phpredis", "5.3", CACHE, own_test("phpredis")),
+    Suite("redis-py", version_of("redis"), CACHE, own_test("redis_py")),
+    Suite("coredis", version_of("coredis"), CACHE, own_test("coredis")),
+    Suite("bentocache", "1.6.1", CACHE, own_suite(*MOCHA, "bentocache.js")),
 ]
