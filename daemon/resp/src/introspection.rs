@@ -3,10 +3,11 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use isochrone_listener::auth::Right;
 use isochrone_redis::{Command, Limits, Reply, glob_matches};
 
 use crate::catalog::Resolved;
-use crate::notifications::EVENT_FLAGS;
+use crate::notifications::EventFlags;
 use crate::server_commands::{integer, keyword, text};
 use crate::session::Client;
 
@@ -41,9 +42,14 @@ fn config_set(client: &Client, name: &[u8], value: &[u8]) -> Result<(), Reply> {
             client.service.slow_log.threshold_micros.store(integer(value)?, Ordering::Relaxed);
             return Ok(());
         }
-        // Notifications are always on for their subscribers.
-        "notify-keyspace-events" if value.iter().all(|flag| *flag == b'A' || EVENT_FLAGS.as_bytes().contains(flag)) => return Ok(()),
-        "notify-keyspace-events" => "the only keyspace events are set, del and expired, whose flags are K, E, A, g, $ and x",
+        "notify-keyspace-events" if value.iter().all(|flag| EventFlags::ACCEPTED.as_bytes().contains(flag)) => {
+            // One application must not turn off another's events.
+            let may_write = |ns| client.credential.as_ref().is_some_and(|credential| credential.allows(Right::Write, ns));
+            let databases = client.service.databases();
+            client.service.event_flags.set(value, databases.iter().flat_map(|database| database.namespaces()).all(may_write));
+            return Ok(());
+        }
+        "notify-keyspace-events" => "the only keyspace events are set, del, expired and evicted, whose flags are K, E, A, $, g, x and e",
         _ => "Isochrone's settings are in its node file and its cluster file",
     };
     let error = format!("ERR CONFIG SET {} is not supported: {reason}", keyword(name));
@@ -60,7 +66,7 @@ fn config_get(client: &Client, patterns: &[&[u8]]) -> Reply {
         ("maxmemory", client.service.backend.memory_usage().bytes_max.to_string()),
         ("maxmemory-clients", client.service.memory.bytes_max().to_string()),
         ("maxmemory-policy", eviction_policy(client).to_owned()),
-        ("notify-keyspace-events", EVENT_FLAGS.to_owned()),
+        ("notify-keyspace-events", client.service.event_flags.text()),
         ("proto-max-bulk-len", isochrone_command::internal::MemoryBudget::request_bytes_max(Limits::default().request_bytes).to_string()),
         ("save", String::new()),
         ("slowlog-log-slower-than", client.service.slow_log.threshold_micros.load(Ordering::Relaxed).to_string()),

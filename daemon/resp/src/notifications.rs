@@ -1,6 +1,6 @@
 //! Keyspace notifications. A database is watched while one of this daemon's clients subscribes to them.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
 use isochrone_command::{ChangeKind, Channels, RedisDatabase, WatchNotification, WatchReceiver};
@@ -12,8 +12,38 @@ use tokio::task::JoinSet;
 use crate::meters::count_notification_gap;
 use crate::session::Client;
 
-/// What `notify-keyspace-events` would be in Redis. A watch does not know the command, so every write is reported as `set`.
-pub(crate) const EVENT_FLAGS: &str = "g$xeKE";
+/// The flags that `A` stands for, in the order in which Redis lists them.
+const ALL_CLASSES: &str = "g$lshzxetd";
+
+/// The value of `notify-keyspace-events`.
+pub(crate) struct EventFlags(Mutex<String>);
+
+impl Default for EventFlags {
+    fn default() -> Self {
+        Self(Mutex::new("g$xeKE".to_owned()))
+    }
+}
+
+impl EventFlags {
+    /// A watch does not know the command, so every write is reported as `set`. The events of collections cannot be requested.
+    pub(crate) const ACCEPTED: &str = "Ag$xeKE";
+
+    pub(crate) fn set(&self, flags: &[u8], may_remove: bool) {
+        let mut held = lock(&self.0);
+        let is_set = |flag: &char| flags.contains(&(*flag as u8)) || (!may_remove && held.contains(*flag));
+        let classes = ALL_CLASSES.chars().filter(|class| flags.contains(&b'A') || is_set(class));
+        *held = classes.chain("KE".chars().filter(is_set)).collect();
+    }
+
+    pub(crate) fn text(&self) -> String {
+        lock(&self.0).replace(ALL_CLASSES, "A")
+    }
+
+    fn has(&self, flags: [char; 2]) -> bool {
+        let held = lock(&self.0);
+        flags.iter().all(|flag| held.contains(*flag))
+    }
+}
 
 /// Delivers the events of one database. Dropping it ends its watches.
 pub(crate) struct Notifier {
@@ -23,7 +53,13 @@ pub(crate) struct Notifier {
     _watches: JoinSet<()>,
 }
 
-async fn deliver_events(database: Arc<RedisDatabase>, ns: Namespace, mut watch: WatchReceiver, channels: Arc<Channels>) {
+async fn deliver_events(
+    database: Arc<RedisDatabase>,
+    ns: Namespace,
+    mut watch: WatchReceiver,
+    channels: Arc<Channels>,
+    flags: Arc<EventFlags>,
+) {
     while let Some(notification) = watch.next().await {
         let event = match notification {
             WatchNotification::Event { event, .. } if *database.namespace_of(event.key().as_bytes()) == ns => event,
@@ -33,19 +69,21 @@ async fn deliver_events(database: Arc<RedisDatabase>, ns: Namespace, mut watch: 
             }
             _ => continue,
         };
-        let name = match event.happened() {
-            ChangeKind::Put(_) => "set",
-            ChangeKind::Delete if event.is_eviction() => "evicted",
-            ChangeKind::Delete => "del",
-            ChangeKind::Expire => "expired",
+        let (name, class) = match event.happened() {
+            ChangeKind::Put(_) => ("set", '$'),
+            ChangeKind::Delete if event.is_eviction() => ("evicted", 'e'),
+            ChangeKind::Delete => ("del", 'g'),
+            ChangeKind::Expire => ("expired", 'x'),
         };
         let key = event.key().as_bytes();
         // Each pattern is matched against the channel.
-        if key.len() <= Key::BYTES_MAX {
+        if key.len() <= Key::BYTES_MAX && flags.has([class, 'K']) {
             let channel = [format!("__keyspace@{}__:", database.number).as_bytes(), key].concat();
             channels.deliver(&database.namespace, &channel.into(), &Bytes::from_static(name.as_bytes()));
         }
-        channels.deliver(&database.namespace, &format!("__keyevent@{}__:{name}", database.number).into(), &Bytes::copy_from_slice(key));
+        if flags.has([class, 'E']) {
+            channels.deliver(&database.namespace, &format!("__keyevent@{}__:{name}", database.number).into(), &Bytes::copy_from_slice(key));
+        }
     }
 }
 
@@ -84,7 +122,13 @@ impl Client {
         let mut watches = JoinSet::new();
         for ns in database.namespaces() {
             let watch = self.service.backend.watch_namespace(ns).await.map_err(|refusal| self.refuse(&refusal))?;
-            watches.spawn(deliver_events(Arc::clone(database), ns.clone(), watch, Arc::clone(&channels)));
+            watches.spawn(deliver_events(
+                Arc::clone(database),
+                ns.clone(),
+                watch,
+                Arc::clone(&channels),
+                Arc::clone(&self.service.event_flags),
+            ));
         }
         // Another client may have been faster.
         let notifier = running().unwrap_or_else(|| Arc::new(Notifier { database: Arc::clone(database), channels, _watches: watches }));

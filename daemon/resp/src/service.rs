@@ -15,7 +15,7 @@ use crate::clients::ClientRecord;
 use crate::databases::{Databases, DefaultDatabases};
 use crate::key_feed::KeyFeed;
 use crate::meters::ListenerMeters;
-use crate::notifications::Notifier;
+use crate::notifications::{EventFlags, Notifier};
 use crate::pop_attempt::MoveTurns;
 use crate::slowlog::SlowLog;
 
@@ -55,6 +55,7 @@ pub struct RedisService {
     pub(crate) overdrafts: Arc<Semaphore>,
     pub(crate) refused: Arc<RefusedCommands>,
     pub(crate) slow_log: SlowLog,
+    pub(crate) event_flags: Arc<EventFlags>,
     pub(crate) move_turns: MoveTurns,
     /// Each client with tracking holds a reference.
     pub(crate) tracking_clients: Arc<()>,
@@ -82,6 +83,7 @@ impl RedisService {
             is_closing: watch::Sender::default(),
             overdrafts: Arc::new(Semaphore::new(1)),
             slow_log: SlowLog::default(),
+            event_flags: Arc::default(),
             move_turns: MoveTurns::default(),
             tracking_clients: Arc::default(),
             clients: Mutex::default(),

@@ -87,6 +87,9 @@ pub trait ReplicaStore {
     /// Registers `observer` for the keys that are evicted at least `skew_ms` after their deadline, and that no sweep will therefore see.
     fn observe_expiries(&self, skew_ms: u64, observer: Observer);
 
+    /// A value's version and deadline, if it has one. The value is not read.
+    fn deadline(&self, slot: Slot, ns: &Namespace, key: &Key) -> Option<(Version, WallMicros)>;
+
     /// Whether the key has a record that can be read. It is not decoded.
     fn contains(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &Key) -> bool;
 
@@ -183,6 +186,14 @@ impl ReplicaStore for Store {
 
     fn observe_expiries(&self, skew_ms: u64, observer: Observer) {
         let _ = self.shared.expiry_observer.set((skew_ms, observer));
+    }
+
+    fn deadline(&self, slot: Slot, ns: &Namespace, key: &Key) -> Option<(Version, WallMicros)> {
+        let name = BorrowedName::new(ns, Kind::Value, key.as_bytes());
+        let in_cache = || self.shared.cache.before(slot, name).map(|head| (head.version, head.expires_at));
+        let found = self.find(slot, (ns, Kind::Value, key.as_bytes()), in_cache, |_, stored| Ok(Ok((stored.version, stored.expires_at()))));
+        let (version, expires_at) = found.ok()??;
+        Some((version, expires_at?))
     }
 
     fn contains(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &Key) -> bool {

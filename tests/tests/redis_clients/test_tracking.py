@@ -1,12 +1,13 @@
 """Client-side caching, keyspace notifications and subscriber counts, across daemons."""
 
 import contextlib
+import time
 
 import pytest
 from redis.cache import CacheConfig
 from redis.connection import CacheProxyConnection
 
-from daemons import CACHE, DATA, DATABASES, STRONG, cluster, partitioned
+from daemons import CACHE, DATA, DATABASES, STRONG, cluster, partitioned, single_daemon
 from system import eventually
 from wire import connect
 
@@ -98,6 +99,33 @@ def test_keyspace_notifications_report_writes_in_other_regions(regions, database
             assert subscriber.read()[2:] == [f"__keyspace@{database}__:{key}".encode(), event]
         writer.set(key, 1, px=300)
         assert [subscriber.read()[3], subscriber.read()[3]] == [b"set", b"expired"]
+
+
+def test_keys_from_before_the_subscription_expire_on_time_although_their_deadlines_do_not_fit_in_memory(tmp_path):
+    with cluster(tmp_path, ["us-east", "us-east", "eu-west", "ap-northeast"], 'watch.recent_bytes = "1MiB"') as [daemon, *_]:
+        daemon.apply(DATABASES)
+        names = {f"{number:04000}".encode() for number in range(600)}
+        for database in (CACHE, DATA):
+            pipeline = daemon.client(database).pipeline(transaction=False)
+            for number, name in enumerate(names):
+                pipeline.set(name, 1, px=4000 + 5 * number)
+            began = time.monotonic()
+            pipeline.execute()
+            with connect(daemon.port) as subscriber:
+                subscriber.call("SUBSCRIBE", f"__keyevent@{database}__:expired")
+                assert {subscriber.read()[2] for _ in names} == names
+            assert time.monotonic() - began < 30, "they were left to the sweep"
+
+
+def test_the_flags_are_kept_and_select_the_events(tmp_path):
+    with single_daemon(tmp_path) as daemon, connect(daemon.port) as subscriber:
+        client = daemon.client()
+        for flags, shown in [("KEA", "AKE"), ("", ""), ("Exe", "xeE")]:
+            client.config_set("notify-keyspace-events", flags)
+            assert client.config_get("notify-keyspace-events") == {"notify-keyspace-events": shown}
+        subscriber.call("PSUBSCRIBE", "__key*@0__:*")
+        client.set("token", 1, px=200)
+        assert subscriber.read()[2:] == [b"__keyevent@0__:expired", b"token"]
 
 
 def test_subscribers_are_counted_in_the_whole_cluster(neighbours, key):

@@ -16,7 +16,7 @@ pub(crate) const REDIS_LISTS: u32 = 7;
 pub(crate) const CACHE_DATABASES: u32 = 8;
 /// The first cluster format with replicated evictions.
 pub(crate) const EVICTIONS: u32 = 8;
-/// The first cluster format in which forwarded replies have notices, and messages follow their writes.
+/// The first cluster format in which forwarded replies have notices, messages follow their writes, and expiries are logged on time.
 pub(crate) const REDIS_NOTICES: u32 = 8;
 /// The highest cluster format that this build can write.
 pub(crate) const FORMAT_MAX: u32 = 8;

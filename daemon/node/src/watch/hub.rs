@@ -25,6 +25,7 @@ use super::reading::{HubReads, ReadResult};
 use super::replay::{KeyEvents, ReplayState};
 use super::sources::ChangeSources;
 use super::watchers::HubWatchers;
+use crate::cluster::format::REDIS_NOTICES;
 use crate::cluster::local::stopped;
 use crate::cluster::view::ClusterView;
 use crate::eventual::copies::CopiedKey;
@@ -68,6 +69,7 @@ pub(super) struct WatchHub {
     ahead: DeliveredVersions,
     reading: HubReads,
     backlogs: FuturesUnordered<BoxFuture<'static, BacklogStep>>,
+    /// Those of delivered values whose replicas do not log them on time.
     expiries: PendingExpiries,
     /// All changes within this coverage have been delivered.
     coverage: Coverage,
@@ -109,7 +111,7 @@ impl WatchHub {
             ahead: DeliveredVersions::new(keys_max),
             reading: HubReads::default(),
             backlogs: FuturesUnordered::new(),
-            expiries: PendingExpiries::new(keys_max),
+            expiries: context.pending_expiries(),
             next_coverage: None,
             seen: Session::default(),
             seen_elsewhere: Arc::default(),
@@ -124,6 +126,7 @@ impl WatchHub {
     pub(super) async fn run(mut self, mut joins: mpsc::Receiver<JoinRequest>) {
         let (mut closing, mut stopping) = (self.context.watches.closing.subscribe(), self.context.local.stopping());
         let (mut noted, mut view) = (self.log().subscribe(), self.context.local.view_changed.subscribe());
+        let _deadlines = self.context.follow_deadlines(&self.ns);
         let mut tick = interval(self.context.local.options.heartbeat);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while self.used.elapsed() < LINGER {
@@ -363,8 +366,8 @@ impl WatchHub {
 
     /// Records a delivered state. Schedules its expiry, and adds it to cursors so that a watcher that resumes elsewhere waits for it.
     fn record_delivery(&mut self, key: &Key, shown: &ObservedState) {
-        if let Some(expires) = shown.expires {
-            self.expiries.add(expires, key, shown.version);
+        if self.is_strong || !self.context.local.has_format(REDIS_NOTICES) {
+            self.expiries.set(key, shown.expires.map(|at| (shown.version, at)));
         }
         if !self.is_strong {
             // The version of an eviction has no writer.

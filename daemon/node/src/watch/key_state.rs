@@ -156,6 +156,8 @@ impl WatchService {
         let mut early = 0;
         loop {
             match self.try_read_state(&ns, &noted, &undelivered).await {
+                // The clock of the replica that reported the expiry is ahead of this one.
+                Ok(Some(ObservedState { expires: Some(at), .. })) if noted.is_expiry && at <= self.local.now() => {}
                 Ok(shown) if includes_change(shown.as_ref(), &noted) => {
                     let Some(shown) = shown else { return Ok(None) };
                     return Ok(self.recheck_remote(&ns, &noted, shown, &seen_elsewhere).await);

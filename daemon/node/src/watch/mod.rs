@@ -19,13 +19,14 @@
 //!   namespace needs a quorum of each slot, or it could miss a write that none of the followed replicas accepted.
 //! - **Changes are never lost silently.** If some may have been missed, or slots have moved to or from this daemon, every watcher gets a
 //!   gap event and must reread its keys.
-//! - **An expiry** of a delivered value is reported once its deadline plus the allowed clock skew has passed. Other values' expiries are
-//!   reported when they are collected. A watcher that resumes at another daemon may get an expiry twice, the second time with an earlier
-//!   version.
+//! - **An expiry** is reported once its deadline plus the allowed clock skew has passed ([`deadlines`]). That of a strong value which was
+//!   not delivered is reported when it is collected. A watcher that resumes at another daemon may get an expiry twice, the second time with
+//!   an earlier version.
 //! - **Limits**: `watch.recent` bounds the change log, `watch.queue` each watcher's queue, and `watch.watchers_max` the number of watchers.
 
 mod backlog;
 mod begin;
+mod deadlines;
 mod delivered;
 mod expiries;
 mod history;
@@ -44,7 +45,7 @@ mod watchers;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use isochrone_ident::{Hlc, Incarnation, Kind, Namespace, NodeId, Slot, Version, WallMicros, lock};
 use isochrone_replica::{ChangeRecord, Entry, Recent, State};
@@ -60,6 +61,7 @@ use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::read::ReadPath;
 use crate::options::Mutation;
 use crate::strong::path::StrongPath;
+use deadlines::DeadlineLease;
 use hub::JoinRequest;
 use listeners::KeyListeners;
 use log::ChangeLog;
@@ -82,6 +84,7 @@ pub(crate) struct OpenWatches {
     /// When this daemon started.
     started: Hlc,
     hubs: Mutex<BTreeMap<Namespace, mpsc::Sender<JoinRequest>>>,
+    deadline_leases: Mutex<BTreeMap<Namespace, Weak<DeadlineLease>>>,
     pub(crate) listeners: KeyListeners,
     /// The number of watches in all hubs.
     count: Arc<AtomicUsize>,
@@ -108,6 +111,7 @@ impl OpenWatches {
             strong: log(now, true),
             started: now,
             hubs: Mutex::default(),
+            deadline_leases: Mutex::default(),
             listeners: KeyListeners::default(),
             count: Arc::default(),
             beginning: Arc::default(),

@@ -78,6 +78,7 @@ impl WatchService {
             return;
         };
         let Some((log, is_strong)) = self.log_of(&ask.ns) else { return };
+        let _deadlines = self.follow_deadlines(&ask.ns);
         let mut stream = HubStream { context: &self, log, is_strong, ns: ask.ns, place: log.head(), out };
         if stream.begin(ask.since).await.is_ok() {
             stream.run(asked).await;
