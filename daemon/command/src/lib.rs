@@ -54,5 +54,5 @@ pub mod internal {
     pub use crate::redis::channels::SubscriptionChanges;
     pub use crate::redis::memory::{MEMORY_POLL, MemoryBudget, MemoryCharge, UNCHARGED_BYTES};
     pub use crate::redis::refused::{RefusedCommand, RefusedCommands};
-    pub use crate::redis::{KeyCounts, KeyListener, KeyStatistics, LockPatterns};
+    pub use crate::redis::{KeyCounts, KeyListener, KeyStatistics, LockPatterns, StoredChange, events_namespace};
 }

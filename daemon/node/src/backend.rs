@@ -11,7 +11,7 @@ use isochrone_command::{
     ReadCommand, Receipt, Refusal, SagaBegin, SagaList, SagaLookup, SagaPage, SagaResponse, Served, TransactionCommand, TransactionDone,
     TypedRead, TypedServed, TypedWrite, TypedWritten, WatchCommand, Watching, WriteCommand, Written,
 };
-use isochrone_command::{Channels, KeyVersion, RedisBatch, RedisDatabase, ReplyBudget, SubscriptionKind, WatchReceiver};
+use isochrone_command::{Channels, KeyVersion, RedisBatch, RedisDatabase, ReplyBudget, SubscriptionKind};
 use isochrone_config::Mode;
 use isochrone_ident::{Key, Namespace};
 use isochrone_redis::internal::{CommandResult, NoticeLevel};
@@ -293,10 +293,12 @@ impl isochrone_command::RedisBackend for Node {
         Box::pin(self.components.watching.listen(ns, listener))
     }
 
-    fn watch_namespace(&self, ns: &Namespace) -> BoxFuture<'_, Result<WatchReceiver, Refusal>> {
-        let deadline = tokio::time::Instant::now() + self.components.local.options.read_deadline;
-        let watching = self.watch(WatchCommand { ns: ns.clone(), prefix: Bytes::new(), from: None, session: None, deadline });
-        Box::pin(async move { Ok(watching.await?.news) })
+    fn has_event_listeners(&self) -> bool {
+        self.components.redis.has_event_listeners()
+    }
+
+    fn publish_event(&self, ns: &Namespace, key: &[u8], name: Option<Bytes>, revision: Option<u64>) {
+        self.components.redis.publish_event(ns, key, name, revision);
     }
 }
 

@@ -8,6 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::commands::Command;
 use crate::effect::{Effect, Undo};
+use crate::events::is_removal_event;
 use crate::failure::{Failure, Result, WRONG_TYPE, excerpt};
 use crate::keyspace::{Keyspace, NotLoaded};
 use crate::limits::Limits;
@@ -57,6 +58,8 @@ pub struct BatchProgress {
     /// Those of the running command.
     notices: Vec<Notice>,
     read_notice_bytes: usize,
+    /// The name of the running command.
+    pub(crate) command: &'static str,
     /// Whether the running command only reads.
     pub(crate) is_read_only: bool,
     /// Whether the running command writes only what does not exist yet.
@@ -267,6 +270,10 @@ impl<'a> Batch<'a> {
         self.check_key(key)?;
         if self.keyspace.entry(key)?.as_ref().is_some_and(|entry| entry.has_expired(self.now_ms)) {
             self.record(key, Effect::Expired)?;
+            // Its commit is a delete, so the store cannot report the expiry any more.
+            if self.keyspace.is_strong(key) {
+                self.notify(key, "expired");
+            }
         }
         if self.progress.notice_level == NoticeLevel::Reads && self.progress.is_read_only {
             self.notice_read(key)?;
@@ -286,6 +293,30 @@ impl<'a> Batch<'a> {
         }
         self.progress.notices.push(notice);
         Ok(())
+    }
+
+    /// Records a keyspace event after its write. If that has emptied a collection, `del` follows.
+    pub(crate) fn notify(&mut self, key: &[u8], name: &'static str) {
+        if self.progress.notice_level < NoticeLevel::Changes {
+            return;
+        }
+        self.notice_event(key, Some(name));
+        if !is_removal_event(name.as_bytes()) && matches!(self.keyspace.entry(key), Ok(None)) {
+            self.notice_event(key, Some("del"));
+        }
+    }
+
+    /// The same for an event that has its command's name.
+    pub(crate) fn notify_command(&mut self, key: &[u8]) {
+        self.notify(key, self.progress.command);
+    }
+
+    fn notice_event(&mut self, key: &[u8], name: Option<&'static str>) {
+        let BatchProgress { notice_level, notices, .. } = &mut self.progress;
+        let is_repeated = name.is_none() && matches!(notices.last(), Some(Notice::Event { key: last, .. }) if last == key);
+        if *notice_level >= NoticeLevel::Changes && !is_repeated {
+            notices.push(Notice::Event { key: Bytes::copy_from_slice(key), name: name.map(Bytes::from), revision: None });
+        }
     }
 
     fn notice_change(&mut self, key: &[u8]) {
@@ -365,7 +396,9 @@ impl<'a> Batch<'a> {
         }
         let can_grow = effect.can_grow();
         self.record(key, effect)?;
-        if !is_redundant {
+        if is_redundant {
+            self.notice_event(key, None);
+        } else {
             self.notice_change(key);
         }
         match self.keyspace.entry(key)? {
@@ -389,6 +422,7 @@ impl<'a> Batch<'a> {
         let count = value.element_count();
         if count > 0 {
             self.write(key, Effect::Replace(Entry { value, expires_at_ms: None }))?;
+            self.notify_command(key);
         } else {
             self.delete(key)?;
         }
@@ -408,6 +442,7 @@ impl<'a> Batch<'a> {
             self.notice_change(key);
             self.keyspace.report_removal(key);
         }
+        self.notice_event(key, existed.then_some("del"));
         Ok(existed)
     }
 
@@ -456,7 +491,7 @@ impl<'a> Batch<'a> {
         Ok(reply)
     }
 
-    fn charge(&mut self, bytes: usize) -> Result<()> {
+    pub(crate) fn charge(&mut self, bytes: usize) -> Result<()> {
         self.progress.recorded_bytes += bytes + RECORD_OVERHEAD_BYTES;
         if self.progress.recorded_bytes > self.limits.batch_bytes {
             let limit = self.limits.batch_bytes;

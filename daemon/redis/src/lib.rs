@@ -13,6 +13,7 @@
 mod batch;
 mod commands;
 mod effect;
+mod events;
 mod failure;
 mod glob;
 mod keyspace;
@@ -45,6 +46,7 @@ pub mod internal {
     pub use crate::commands::properties::Property;
     pub use crate::commands::server_table::{SERVER_COMMANDS, ServerCommand, ServerVerb};
     pub use crate::commands::unsupported::{UNSUPPORTED_COMMANDS, unsupported_command};
+    pub use crate::events::{event_class, is_removal_event};
     pub use crate::glob::literal_prefix;
     pub use crate::notice::{CommandResult, Notice, NoticeLevel};
     pub use crate::reply_decoder::decode_reply;

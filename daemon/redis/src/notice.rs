@@ -11,7 +11,7 @@ pub enum NoticeLevel {
     /// [`Notice::Message`].
     #[default]
     Messages,
-    /// [`Notice::Changed`].
+    /// [`Notice::Changed`] and [`Notice::Event`].
     Changes,
     /// [`Notice::Read`].
     Reads,
@@ -36,6 +36,15 @@ pub enum Notice {
         /// For how long it remains valid without a change.
         ttl_ms: Option<u64>,
     },
+    /// A keyspace event must be published.
+    Event {
+        /// The key.
+        key: Bytes,
+        /// Such as `hset`. A write that Redis would not have made has none.
+        name: Option<Bytes>,
+        /// For a strong key, the last revision that the event stands for. The commit sets it.
+        revision: Option<u64>,
+    },
 }
 
 impl Notice {
@@ -43,7 +52,7 @@ impl Notice {
         size_of::<Self>()
             + match self {
                 Self::Message { channel, payload } => channel.len() + payload.len(),
-                Self::Changed(key) | Self::Read { key, .. } => key.len(),
+                Self::Changed(key) | Self::Event { key, .. } | Self::Read { key, .. } => key.len(),
             }
     }
 }

@@ -49,7 +49,7 @@ fn config_set(client: &Client, name: &[u8], value: &[u8]) -> Result<(), Reply> {
             client.service.event_flags.set(value, databases.iter().flat_map(|database| database.namespaces()).all(may_write));
             return Ok(());
         }
-        "notify-keyspace-events" => "the only keyspace events are set, del, expired and evicted, whose flags are K, E, A, $, g, x and e",
+        "notify-keyspace-events" => "its flags are K, E, A and those that A stands for; there are no events for misses or new keys",
         _ => "Isochrone's settings are in its node file and its cluster file",
     };
     let error = format!("ERR CONFIG SET {} is not supported: {reason}", keyword(name));

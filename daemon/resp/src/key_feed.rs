@@ -47,8 +47,12 @@ fn queue_of(waiter: &Waiter) -> usize {
     usize::from(waiter.value_type == ValueType::SortedSet)
 }
 
+pub(crate) fn hash_of(key: &Key) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(key)
+}
+
 fn bucket_of(key: &Key) -> usize {
-    BuildHasherDefault::<DefaultHasher>::default().hash_one(key) as usize % CHANGE_BUCKETS
+    hash_of(key) as usize % CHANGE_BUCKETS
 }
 
 #[derive(Default)]
@@ -157,7 +161,7 @@ impl KeyFeed {
         true
     }
 
-    /// Invalidates a tracked key at this time. The store would report its expiry much later.
+    /// Invalidates a tracked key at this time. The store reports its expiry only after the allowed clock skew.
     pub(crate) fn expire_at(self: &Arc<Self>, key: &Key, at: Instant) {
         let mut tracked = lock(&self.tracked);
         let Some(entry) = tracked.keys.get_mut(key).filter(|entry| entry.expires.is_none_or(|earlier| at < earlier)) else { return };

@@ -15,6 +15,7 @@ mod clients;
 mod connection;
 mod connection_memory;
 mod databases;
+mod event_merger;
 mod info;
 mod introspection;
 mod invalidations;

@@ -1,17 +1,25 @@
 //! Keyspace notifications. A database is watched while one of this daemon's clients subscribes to them.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone_command::{ChangeKind, Channels, RedisDatabase, WatchNotification, WatchReceiver};
+use isochrone_command::internal::{KeyListener, StoredChange, events_namespace};
+use isochrone_command::{Channels, Mailbox, RedisDatabase, SubscriptionKind};
 use isochrone_ident::{Key, Namespace, lock};
 use isochrone_listener::auth::Right;
 use isochrone_redis::Reply;
-use tokio::task::JoinSet;
+use isochrone_redis::internal::event_class;
+use tokio::time::{Instant, sleep};
 
+use crate::event_merger::EventMerger;
 use crate::meters::count_notification_gap;
+use crate::service::RedisService;
 use crate::session::Client;
 
+/// How often the stored changes that wait for an event are checked.
+const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
 /// The flags that `A` stands for, in the order in which Redis lists them.
 const ALL_CLASSES: &str = "g$lshzxetd";
 
@@ -20,13 +28,12 @@ pub(crate) struct EventFlags(Mutex<String>);
 
 impl Default for EventFlags {
     fn default() -> Self {
-        Self(Mutex::new("g$xeKE".to_owned()))
+        Self(Mutex::new(format!("{ALL_CLASSES}KE")))
     }
 }
 
 impl EventFlags {
-    /// A watch does not know the command, so every write is reported as `set`. The events of collections cannot be requested.
-    pub(crate) const ACCEPTED: &str = "Ag$xeKE";
+    pub(crate) const ACCEPTED: &str = "Ag$lshzxetdKE";
 
     pub(crate) fn set(&self, flags: &[u8], may_remove: bool) {
         let mut held = lock(&self.0);
@@ -45,44 +52,116 @@ impl EventFlags {
     }
 }
 
-/// Delivers the events of one database. Dropping it ends its watches.
+/// Delivers the events of one database. Dropping it removes its listeners.
 pub(crate) struct Notifier {
     pub(crate) database: Arc<RedisDatabase>,
     /// Keyed by the database's first namespace.
     pub(crate) channels: Arc<Channels>,
-    _watches: JoinSet<()>,
+    _listeners: Vec<Arc<EventListener>>,
 }
 
-async fn deliver_events(
+/// Publishes the events of one of a database's namespaces.
+struct EventListener {
+    service: Arc<RedisService>,
     database: Arc<RedisDatabase>,
     ns: Namespace,
-    mut watch: WatchReceiver,
     channels: Arc<Channels>,
-    flags: Arc<EventFlags>,
-) {
-    while let Some(notification) = watch.next().await {
-        let event = match notification {
-            WatchNotification::Event { event, .. } if *database.namespace_of(event.key().as_bytes()) == ns => event,
-            WatchNotification::Gap { .. } => {
-                count_notification_gap();
-                continue;
+    /// It is locked while an event is sent, so that they keep their order.
+    merger: Mutex<EventMerger>,
+    /// It gets no messages. Its subscription makes all daemons send their commands' events.
+    interest: Arc<Mailbox>,
+}
+
+impl EventListener {
+    fn start(service: &Arc<RedisService>, database: &Arc<RedisDatabase>, ns: &Namespace, channels: &Arc<Channels>) -> Arc<Self> {
+        let interest = Arc::new(Mailbox::new(service.next_notifier.fetch_add(1, Ordering::Relaxed), 0));
+        service.backend.channels().subscribe(events_namespace(), SubscriptionKind::Channel, ns.to_string().into(), &interest);
+        let listener = Arc::new(Self {
+            service: Arc::clone(service),
+            database: Arc::clone(database),
+            ns: ns.clone(),
+            channels: Arc::clone(channels),
+            merger: Mutex::default(),
+            interest,
+        });
+        let weak = Arc::downgrade(&listener);
+        tokio::spawn(async move {
+            loop {
+                sleep(RELEASE_INTERVAL).await;
+                let Some(listener) = weak.upgrade() else { return };
+                listener.send_due(&mut lock(&listener.merger));
             }
-            _ => continue,
-        };
-        let (name, class) = match event.happened() {
-            ChangeKind::Put(_) => ("set", '$'),
-            ChangeKind::Delete if event.is_eviction() => ("evicted", 'e'),
-            ChangeKind::Delete => ("del", 'g'),
-            ChangeKind::Expire => ("expired", 'x'),
-        };
-        let key = event.key().as_bytes();
-        // Each pattern is matched against the channel.
-        if key.len() <= Key::BYTES_MAX && flags.has([class, 'K']) {
-            let channel = [format!("__keyspace@{}__:", database.number).as_bytes(), key].concat();
-            channels.deliver(&database.namespace, &channel.into(), &Bytes::from_static(name.as_bytes()));
+        });
+        listener
+    }
+
+    fn send_due(&self, merger: &mut EventMerger) {
+        while let Some((key, name)) = merger.next_due(Instant::now()) {
+            self.send(&key, &name.into());
         }
-        if flags.has([class, 'E']) {
-            channels.deliver(&database.namespace, &format!("__keyevent@{}__:{name}", database.number).into(), &Bytes::copy_from_slice(key));
+    }
+
+    fn send(&self, key: &Key, name: &Bytes) {
+        let Self { database, channels, .. } = self;
+        let key = key.as_bytes();
+        let Some(class) = event_class(name) else { return };
+        if *database.namespace_of(key) != self.ns {
+            return;
+        }
+        // Each pattern is matched against the channel.
+        if key.len() <= Key::BYTES_MAX && self.service.event_flags.has([class, 'K']) {
+            let channel = [format!("__keyspace@{}__:", database.number).as_bytes(), key].concat();
+            channels.deliver(&database.namespace, &channel.into(), name);
+        }
+        if self.service.event_flags.has([class, 'E']) {
+            let channel = [format!("__keyevent@{}__:", database.number).as_bytes(), name].concat();
+            channels.deliver(&database.namespace, &channel.into(), &Bytes::copy_from_slice(key));
+        }
+    }
+}
+
+impl Drop for EventListener {
+    fn drop(&mut self) {
+        self.service.backend.channels().unsubscribe(
+            events_namespace(),
+            SubscriptionKind::Channel,
+            self.ns.as_str().as_bytes(),
+            &self.interest,
+        );
+    }
+}
+
+impl KeyListener for EventListener {
+    fn changed(&self, _: &Key) {}
+
+    fn missed(&self) {}
+
+    fn ended(&self) {}
+
+    fn wants_states(&self) -> bool {
+        true
+    }
+
+    fn stored(&self, key: &Key, time: u64, change: StoredChange) {
+        let mut merger = lock(&self.merger);
+        if let Some(name) = merger.store(key, time, change, Instant::now()) {
+            self.send(key, &name.into());
+        }
+        self.send_due(&mut merger);
+    }
+
+    fn missed_states(&self) {
+        count_notification_gap();
+    }
+
+    fn covered(&self, key: &Key, through: u64) {
+        lock(&self.merger).cover(key, through);
+    }
+
+    fn event(&self, key: &Key, name: &Bytes) {
+        let mut merger = lock(&self.merger);
+        if merger.admit(key, name) {
+            self.send(key, name);
         }
     }
 }
@@ -119,19 +198,15 @@ impl Client {
             return Ok(notifier);
         }
         let channels = Arc::new(Channels::with_budget(Arc::clone(&self.service.memory)));
-        let mut watches = JoinSet::new();
+        let mut listeners = Vec::new();
         for ns in database.namespaces() {
-            let watch = self.service.backend.watch_namespace(ns).await.map_err(|refusal| self.refuse(&refusal))?;
-            watches.spawn(deliver_events(
-                Arc::clone(database),
-                ns.clone(),
-                watch,
-                Arc::clone(&channels),
-                Arc::clone(&self.service.event_flags),
-            ));
+            let listener = EventListener::start(&self.service, database, ns, &channels);
+            let weak = Arc::downgrade(&listener);
+            self.service.backend.listen(ns, weak).await.map_err(|refusal| self.refuse(&refusal))?;
+            listeners.push(listener);
         }
         // Another client may have been faster.
-        let notifier = running().unwrap_or_else(|| Arc::new(Notifier { database: Arc::clone(database), channels, _watches: watches }));
+        let notifier = running().unwrap_or_else(|| Arc::new(Notifier { database: Arc::clone(database), channels, _listeners: listeners }));
         lock(&self.service.notifiers).insert(database.number, Arc::downgrade(&notifier));
         Ok(notifier)
     }

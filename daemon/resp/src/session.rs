@@ -280,7 +280,9 @@ impl Client {
             && (command.may_write() || !self.tracks_reads())
             && let Some(result) = self.service.backend.try_run_with(database, command, arguments, self.notice_level())
         {
-            self.reply(&self.apply_notices(database, result, false), output);
+            let reply = self.apply_notices(database, result, false);
+            self.deliver_small_messages(output);
+            self.reply(&reply, output);
             self.finish(Resolved::Data(command), arguments, output);
         } else {
             self.push_to_pipeline(command, arguments, start);

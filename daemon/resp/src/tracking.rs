@@ -256,7 +256,8 @@ impl Client {
 
     /// The notices that a command needs if its reads are not tracked.
     pub(crate) fn notice_level(&self) -> NoticeLevel {
-        if Arc::strong_count(&self.service.tracking_clients) > 1 { NoticeLevel::Changes } else { NoticeLevel::Messages }
+        let has_trackers = Arc::strong_count(&self.service.tracking_clients) > 1;
+        if has_trackers || self.service.backend.has_event_listeners() { NoticeLevel::Changes } else { NoticeLevel::Messages }
     }
 
     /// Runs at least the first command of a batch. Pass each result to [`Self::apply_notices`].
@@ -275,11 +276,14 @@ impl Client {
         self.service.backend.run_some(batch).await
     }
 
-    /// Publishes a command's messages, and tracks and invalidates its keys. Returns its reply.
+    /// Publishes a command's messages and events, and tracks and invalidates its keys. Returns its reply.
     pub(crate) fn apply_notices(&self, database: &RedisDatabase, result: CommandResult, tracks_reads: bool) -> Reply {
         for notice in result.notices {
             match notice {
                 Notice::Message { channel, payload } => self.service.backend.publish(database.channel_namespace(), channel, payload),
+                Notice::Event { key, name, revision } => {
+                    self.service.backend.publish_event(database.namespace_of(&key), &key, name, revision)
+                }
                 Notice::Changed(key) => {
                     if let Some(feed) = self.service.existing_feed(database.namespace_of(&key))
                         && let Ok(key) = Key::long(&key)

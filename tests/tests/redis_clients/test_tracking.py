@@ -8,7 +8,7 @@ from redis.cache import CacheConfig
 from redis.connection import CacheProxyConnection
 
 from daemons import CACHE, DATA, DATABASES, STRONG, cluster, partitioned, single_daemon
-from system import eventually
+from system import eventually, request
 from wire import connect
 
 
@@ -94,11 +94,28 @@ def test_keyspace_notifications_report_writes_in_other_regions(regions, database
     with connect(regions[0].port) as subscriber:
         assert subscriber.call("CONFIG", "SET", "notify-keyspace-events", "KEA") == "+OK"
         subscriber.call("PSUBSCRIBE", f"__keyspace@{database}__:{key}*")
+        subscriber.call("SUBSCRIBE", key)
+        eventually(lambda: regions[2].client().pubsub_numsub(key)[0][1], 1)
         for write, event in [(lambda: writer.set(key, 1), b"set"), (lambda: writer.delete(key), b"del")]:
             write()
             assert subscriber.read()[2:] == [f"__keyspace@{database}__:{key}".encode(), event]
         writer.set(key, 1, px=300)
-        assert [subscriber.read()[3], subscriber.read()[3]] == [b"set", b"expired"]
+        assert [subscriber.read()[3] for _ in range(3)] == [b"set", b"expire", b"expired"]
+
+
+def test_r14_writes_without_a_delivered_event_are_reported_from_the_store(own_regions):
+    near, _, far = own_regions
+    with connect(near.port, DATA) as subscriber:
+        subscriber.call("PSUBSCRIBE", "__keyspace@1__:*")
+        eventually(far.client(DATA).pubsub_numpat, 1)
+        far.client(DATA).pipeline(transaction=False).delete("missing").hset("user", "name", "Ann").execute()
+        assert subscriber.read()[2:] == [b"__keyspace@1__:user", b"hset"]
+        request("PUT", f"{far.http}/v1/kv/data/page", b"new")
+        assert subscriber.read()[2:] == [b"__keyspace@1__:page", b"set"]
+        with partitioned(own_regions, near):
+            eventually(far.client(DATA).pubsub_numpat, 0)
+            far.client(DATA).delete("user")
+        assert subscriber.read()[2:] == [b"__keyspace@1__:user", b"del"]
 
 
 def test_keys_from_before_the_subscription_expire_on_time_although_their_deadlines_do_not_fit_in_memory(tmp_path):

@@ -4,7 +4,7 @@ pub(crate) mod channels;
 pub(crate) mod memory;
 pub(crate) mod refused;
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,7 +17,7 @@ pub use channels::{ChannelMessage, Channels, Mailbox, SubscriptionKind};
 
 use self::memory::MemoryBudget;
 use self::refused::RefusedCommands;
-use crate::{Refusal, WatchReceiver};
+use crate::Refusal;
 
 /// What a database number stands for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -159,6 +159,25 @@ pub struct LockPatterns {
     pub strong_keys: Vec<String>,
 }
 
+/// A daemon that wants the keyspace events of a namespace subscribes to its name in this one.
+pub fn events_namespace() -> &'static Namespace {
+    static NAMESPACE: LazyLock<Namespace> = LazyLock::new(|| Namespace::new("isochrone-events").expect("it is a valid name"));
+    &NAMESPACE
+}
+
+/// What the store shows of a change, whatever has caused it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StoredChange {
+    /// The key has a new value.
+    Written,
+    /// It has none.
+    Deleted,
+    /// Its deadline has passed.
+    Expired,
+    /// The cache has dropped it.
+    Evicted,
+}
+
 /// Learns which keys of a namespace may have changed, in any region. No method may block.
 pub trait KeyListener: Send + Sync {
     /// A read that starts after the last call for a write sees that write.
@@ -169,6 +188,23 @@ pub trait KeyListener: Send + Sync {
 
     /// No further calls follow.
     fn ended(&self);
+
+    /// Whether it needs [`Self::stored`], which costs a read for each change.
+    fn wants_states(&self) -> bool {
+        false
+    }
+
+    /// A key has a new state. `time` is that of its version, or a strong key's revision.
+    fn stored(&self, _key: &Key, _time: u64, _change: StoredChange) {}
+
+    /// Some states were not reported.
+    fn missed_states(&self) {}
+
+    /// The events of Redis commands stand for the key's writes up to this time (R14).
+    fn covered(&self, _key: &Key, _through: u64) {}
+
+    /// A Redis command has caused this keyspace event. Its write is readable.
+    fn event(&self, _key: &Key, _name: &Bytes) {}
 }
 
 /// Runs Redis commands. It is called from many threads at once, and bounds the duration of every call.
@@ -307,11 +343,15 @@ pub trait RedisBackend: Send + Sync + 'static {
         Box::pin(async { Err(no_watches()) })
     }
 
-    /// Watches all keys from now on.
+    /// Whether any daemon wants keyspace events. It must not lock or allocate.
     #[doc(hidden)]
-    fn watch_namespace(&self, _ns: &Namespace) -> BoxFuture<'_, Result<WatchReceiver, Refusal>> {
-        Box::pin(async { Err(no_watches()) })
+    fn has_event_listeners(&self) -> bool {
+        false
     }
+
+    /// Sends a command's keyspace event to the listeners of all daemons.
+    #[doc(hidden)]
+    fn publish_event(&self, _ns: &Namespace, _key: &[u8], _name: Option<Bytes>, _revision: Option<u64>) {}
 }
 
 fn no_watches() -> Refusal {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use isochrone_command::{RedisBatch, Refusal};
 use isochrone_ident::NodeId;
-use isochrone_redis::internal::{BatchProgress, CommandResult};
+use isochrone_redis::internal::{BatchProgress, CommandResult, Notice};
 use isochrone_redis::{Effect, Outcome};
 use tokio::time::Instant;
 
@@ -92,8 +92,8 @@ impl Execution<'_> {
         ran
     }
 
-    /// Stores the effects.
-    pub(super) async fn commit(&mut self, outcome: Outcome, steps: WriteSteps) -> Result<(), Interruption> {
+    /// Stores the effects, and adds the revisions of strong keys to their events.
+    pub(super) async fn commit(&mut self, outcome: Outcome, steps: WriteSteps, results: &mut [CommandResult]) -> Result<(), Interruption> {
         let Self { path, deadline, .. } = *self;
         let now_ms = self.keys.now_ms;
         for (name, effect) in outcome.effects {
@@ -125,10 +125,17 @@ impl Execution<'_> {
         }
         let mut is_partly_applied = strong.iter().any(|(_, effects)| !effects.is_empty());
         let is_conditional = !self.shape.overwrites && !path.local.options.has_planted_bug(Mutation::CommitWithoutCondition);
-        if !strong.is_empty() && !Box::pin(path.commit_strong(strong, steps, is_conditional, now_ms, deadline)).await? {
+        if !strong.is_empty() && !Box::pin(path.commit_strong(&mut strong, steps, is_conditional, now_ms, deadline)).await? {
             return Err(Interruption::Conflict);
         }
         self.strong_guards.clear();
+        for notice in results.iter_mut().flat_map(|result| &mut result.notices) {
+            if let Notice::Event { key, revision, .. } = notice
+                && let Some((loaded, _)) = strong.iter().find(|(loaded, _)| loaded.key.as_bytes() == &key[..])
+            {
+                *revision = Some(loaded.stored.unwrap_or_default().hlc.0);
+            }
+        }
         let own = Writes::of_effects(local.iter().flat_map(|(_, effects)| effects));
         let goes_first = |_: &NodeId, commands: &mut Vec<Vec<Bytes>>| path.orders_indexes() && Writes::of_commands(commands) < own;
         let earlier = BTreeMap::from_iter(remote.extract_if(.., goes_first));

@@ -249,7 +249,7 @@ impl<'a> Execution<'a> {
         if self.role.is_forwarded() && self.is_too_large_to_forward(&replies) {
             return Err(Interruption::Ended(Executed::Declined));
         }
-        self.commit(outcome, steps).await?;
+        self.commit(outcome, steps, &mut replies).await?;
         Ok(replies)
     }
 

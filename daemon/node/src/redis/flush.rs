@@ -76,7 +76,7 @@ impl RedisPath {
         let longest = keys.iter().map(|key| key.as_bytes().len()).fold(1, usize::max);
         let concurrency = CONCURRENT_DELETES.min(NAME_BYTES_MAX / longest);
         let deletes: Vec<_> = keys.into_iter().map(delete).collect();
-        let deleted = stream::iter(deletes).buffer_unordered(concurrency).try_collect().await;
+        let deleted = stream::iter(deletes).buffer_unordered(concurrency).map_ok(drop).try_collect().await;
         deleted.map_err(|refusal| Refusal::OutcomeUnknown { detail: format!("some keys were not deleted: {refusal}").into() })
     }
 

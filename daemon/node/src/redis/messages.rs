@@ -95,6 +95,7 @@ enum NoticeLayout {
     Message { channel: Bytes, payload: Bytes },
     Changed(Bytes),
     Read { key: Bytes, ttl_ms: Option<u64> },
+    Event { key: Bytes, name: Option<Bytes>, revision: Option<u64> },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -174,6 +175,13 @@ pub(super) enum MessageFrame {
     Message(PublishedMessage),
     /// The next messages follow these writes.
     After(EarlierWrites),
+    /// A command's keyspace event, which stands for the key's writes up to a time or revision (R14).
+    Event {
+        ns: Namespace,
+        key: Key,
+        name: Option<Bytes>,
+        through: u64,
+    },
 }
 
 /// Before cluster format 8, it is a frame of [`crate::wire::REDIS`].

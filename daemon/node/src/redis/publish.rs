@@ -1,4 +1,4 @@
-//! Sends published messages to the subscribers of all daemons, at most once and in the order of publication at each daemon.
+//! Sends messages and keyspace events to the subscribers of all daemons, at most once and in the order of publication at each daemon.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::join;
 use isochrone_command::RedisDatabase;
 use isochrone_gossip::{Channel, ServiceId, Traffic};
-use isochrone_ident::{Namespace, NodeId, lock};
+use isochrone_ident::{Key, Namespace, NodeId, lock};
 use isochrone_redis::Reply;
 use isochrone_redis::internal::{CommandResult, Notice};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc};
@@ -71,6 +71,43 @@ impl RedisPath {
         let message = PublishedMessage { ns: ns.clone(), channel, payload };
         let service = if self.local.has_format(REDIS_NOTICES) { wire::MESSAGES } else { wire::REDIS };
         let message = if service == wire::MESSAGES { wire::encode(&MessageFrame::Message(message)) } else { wire::encode(&message) };
+        self.enqueue(peers, service, &message);
+    }
+
+    pub(crate) fn publish_event(self: &Arc<Self>, ns: &Namespace, key: &[u8], name: Option<Bytes>, revision: Option<u64>) {
+        if !self.has_event_listeners() {
+            return;
+        }
+        let Ok(key) = Key::long(key) else { return };
+        // The clock has observed that of the key's home.
+        let through = revision.unwrap_or_else(|| self.local.stamps.last().0);
+        let frame = MessageFrame::Event { ns: ns.clone(), key, name, through };
+        self.cover_writes(&frame);
+        self.deliver(&frame);
+        let peers = self.event_listeners(ns);
+        if !peers.is_empty() && self.local.has_format(REDIS_NOTICES) {
+            self.enqueue(peers, wire::MESSAGES, &wire::encode(&frame));
+        }
+    }
+
+    /// Call it as soon as a frame arrives, so that the store does not report the same write while the frame waits.
+    fn cover_writes(&self, frame: &MessageFrame) {
+        if let MessageFrame::Event { ns, key, through, .. } = frame {
+            self.watching.watches.listeners.notify(ns, |listener| listener.covered(key, *through));
+        }
+    }
+
+    fn deliver(&self, frame: &MessageFrame) {
+        match frame {
+            MessageFrame::Message(message) => self.state.channels.deliver(&message.ns, &message.channel, &message.payload),
+            MessageFrame::Event { ns, key, name: Some(name), .. } => {
+                self.watching.watches.listeners.notify(ns, |listener| listener.event(key, name))
+            }
+            MessageFrame::Event { name: None, .. } | MessageFrame::After(_) => {}
+        }
+    }
+
+    fn enqueue(self: &Arc<Self>, peers: impl IntoIterator<Item = NodeId>, service: ServiceId, message: &Bytes) {
         let mut queues = lock(&self.state.peer_queues.0);
         let number = self.state.message_order.published.fetch_add(1, Ordering::AcqRel);
         queues.retain(|_, queue| !queue.messages.is_closed() && queue.service == service);
@@ -92,11 +129,14 @@ impl RedisPath {
         let mut stopping = self.local.stopping();
         let capacity = &Semaphore::new(WAITING_BYTES);
         let (arrived, waiting) = mpsc::channel(QUEUE_MESSAGES);
+        let path = &*self;
         let receive = async move {
             while let Ok(Some(bytes)) = frames.message().await {
                 let frame = if service == wire::MESSAGES { wire::read(&bytes) } else { wire::read(&bytes).map(MessageFrame::Message) };
+                let frame = frame.ok()?;
+                path.cover_writes(&frame);
                 let permit = capacity.acquire_many((size_of::<MessageFrame>() + bytes.len()).min(WAITING_BYTES) as u32).await;
-                arrived.send((frame.ok()?, permit.ok()?)).await.ok()?;
+                arrived.send((frame, permit.ok()?)).await.ok()?;
             }
             Some(())
         };
@@ -118,7 +158,7 @@ impl RedisPath {
                 match frame {
                     MessageFrame::After(writes) => unconfirmed = Some(writes),
                     MessageFrame::Message(message) if channels.receiver_count(&message.ns, &message.channel) == 0 => {}
-                    MessageFrame::Message(message) => messages.push((message, permit)),
+                    message => messages.push((message, permit)),
                 }
             }
             if let Some(writes) = &unconfirmed
@@ -132,7 +172,7 @@ impl RedisPath {
                 }
             }
             for (message, _) in messages {
-                channels.deliver(&message.ns, &message.channel, &message.payload);
+                self.deliver(&message);
             }
         }
     }

@@ -3,14 +3,15 @@
 //! A key that has expired by this daemon's clock is deleted before a reply says so. Otherwise a daemon with a slower clock could show
 //! it again.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use isochrone_command::{
     Condition, KeyRequirement, Level, Matcher, Object, Preconditions, ReadCommand, RedisDatabase, Refusal, TransactionAct,
-    TransactionCommand, TransactionOp, WriteCommand, WriteOp,
+    TransactionCommand, TransactionOp, TransactionResult, WriteCommand, WriteOp,
 };
-use isochrone_ident::{Key, Namespace, NodeId, Slot, WallMicros};
+use isochrone_ident::{Key, Namespace, NodeId, Slot, Version, WallMicros};
 use isochrone_quorum::KeyName;
 use isochrone_redis::{Effect, Value};
 use isochrone_replica::{Live, Record, Session, State};
@@ -141,17 +142,17 @@ impl RedisPath {
     }
 
     /// Stores the entries of the keys that have effects. Returns `false` if any of the keys has changed since it was loaded, or cannot take
-    /// another write yet (Q11).
+    /// another write yet (Q11). The keys get their new versions, except that a transaction does not report those of its deletes.
     pub(super) async fn commit_strong(
         self: &Arc<Self>,
-        mut keys: Vec<(&mut LoadedKey<'_>, Vec<Effect>)>,
+        keys: &mut [(&mut LoadedKey<'_>, Vec<Effect>)],
         steps: WriteSteps,
         is_conditional: bool,
         now_ms: i64,
         deadline: Instant,
     ) -> Result<bool, Refusal> {
         let (mut conditions, mut writes) = (Vec::new(), Vec::new());
-        for (loaded, effects) in &mut keys {
+        for (loaded, effects) in keys.iter_mut() {
             let (ns, key) = (loaded.spec.name.clone(), loaded.key.clone());
             writes.extend(self.strong_write(loaded, effects, is_conditional, now_ms)?.map(|op| (ns.clone(), key.clone(), op)));
             let demand = loaded.stored.map_or(KeyRequirement::Absent, |version| KeyRequirement::Version(Some(version)));
@@ -165,7 +166,18 @@ impl RedisPath {
         }
         let as_conflict = |refusal| if self.is_contention(&refusal, &slots) { Ok(false) } else { Err(refusal) };
         if keys.len() > 1 {
-            return self.transact(conditions, writes, deadline).await.or_else(as_conflict);
+            let written = Vec::from_iter(writes.iter().map(|(_, key, _)| key.clone()));
+            let results = match self.transact(conditions, writes, deadline).await {
+                Ok(Some(results)) => BTreeMap::from_iter(written.into_iter().zip(results)),
+                Ok(None) => return Ok(false),
+                Err(refusal) => return as_conflict(refusal),
+            };
+            for (loaded, _) in keys {
+                if let Some(TransactionResult::Put(version)) = results.get(&loaded.key) {
+                    loaded.stored = Some(*version);
+                }
+            }
+            return Ok(true);
         }
         // One read is linearizable by itself.
         let Some((ns, key, op)) = writes.pop() else { return Ok(true) };
@@ -179,7 +191,10 @@ impl RedisPath {
         match self.write_strong(ns, key, op, preconditions, steps, deadline).await {
             Err(Refusal::PreconditionFailed { .. } | Refusal::RingFull { .. }) => Ok(false),
             Err(refusal) => as_conflict(refusal),
-            Ok(()) => Ok(true),
+            Ok(version) => {
+                keys[0].0.stored = Some(version);
+                Ok(true)
+            }
         }
     }
 
@@ -191,7 +206,7 @@ impl RedisPath {
         preconditions: Preconditions,
         steps: WriteSteps,
         deadline: Instant,
-    ) -> Result<(), Refusal> {
+    ) -> Result<Version, Refusal> {
         let command = WriteCommand {
             ns,
             key,
@@ -203,7 +218,7 @@ impl RedisPath {
             session: None,
             deadline,
         };
-        Box::pin(self.strong_path.write_strong_from(command, Some(TTL_ORIGIN), &steps)).await.map(drop)
+        Box::pin(self.strong_path.write_strong_from(command, Some(TTL_ORIGIN), &steps)).await.map(|written| written.version)
     }
 
     async fn transact(
@@ -211,7 +226,7 @@ impl RedisPath {
         conditions: Vec<Condition>,
         writes: Vec<(Namespace, Key, WriteOp)>,
         deadline: Instant,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<Option<Vec<TransactionResult>>, Refusal> {
         let bytes = writes.iter().map(|(_, _, op)| if let WriteOp::Put { value, .. } = op { value.len() as u64 } else { 0 });
         let max = self.local.options.transaction_bytes;
         if bytes.sum::<u64>() > max {
@@ -232,8 +247,8 @@ impl RedisPath {
         let command =
             TransactionCommand { conditions, then, or_else, fence: None, idempotency_key: None, fingerprint: 0, session: None, deadline };
         match Box::pin(self.strong_path.transact_from(command, Some(TTL_ORIGIN))).await {
-            Ok(done) => Ok(done.committed),
-            Err(Refusal::TransactionConflict { .. }) => Ok(false),
+            Ok(done) => Ok(done.committed.then_some(done.results)),
+            Err(Refusal::TransactionConflict { .. }) => Ok(None),
             Err(refusal) => Err(refusal),
         }
     }

@@ -3,7 +3,7 @@
 //! While a daemon has subscribers, it keeps a stream to each peer, on which it reports their counts. They are valid while the stream lasts.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use isochrone_command::SubscriptionKind;
+use isochrone_command::internal::events_namespace;
 use isochrone_gossip::{Channel, Traffic};
 use isochrone_ident::{Incarnation, Namespace, NodeId, lock};
 use isochrone_redis::glob_matches;
@@ -44,6 +45,8 @@ struct PeerCounts {
 pub(super) struct PeerSubscriptions {
     counts: Mutex<BTreeMap<NodeId, PeerCounts>>,
     next_stream: AtomicU64,
+    /// Whether this daemon or a peer wants keyspace events.
+    has_event_listeners: AtomicBool,
     /// The version of this daemon's subscriptions that each peer has.
     acknowledged: watch::Sender<BTreeMap<NodeId, u64>>,
 }
@@ -60,6 +63,25 @@ impl RedisPath {
                 visit(by_kind);
             }
         }
+    }
+
+    pub(crate) fn has_event_listeners(&self) -> bool {
+        self.state.peer_subscriptions.has_event_listeners.load(Ordering::Acquire)
+    }
+
+    /// Call it when subscriptions have changed, here or at a peer.
+    fn find_event_listeners(&self, counts: &BTreeMap<NodeId, PeerCounts>) {
+        let at_peers = counts.values().filter_map(|counts| counts.namespaces.get(events_namespace())).any(|[names, _]| !names.is_empty());
+        let here = !self.state.channels.names(events_namespace(), SubscriptionKind::Channel).is_empty();
+        self.state.peer_subscriptions.has_event_listeners.store(here || at_peers, Ordering::Release);
+    }
+
+    /// The peers that want the keyspace events of a namespace.
+    pub(super) fn event_listeners(&self, ns: &Namespace) -> Vec<NodeId> {
+        let listens = |counts: &PeerCounts| {
+            counts.namespaces.get(events_namespace()).is_some_and(|[names, _]| names.contains_key(ns.as_str().as_bytes()))
+        };
+        lock(&self.state.peer_subscriptions.counts).iter().filter(|(_, counts)| listens(counts)).map(|(peer, _)| *peer).collect()
     }
 
     /// The subscriptions in the cluster that match `channel`.
@@ -86,6 +108,7 @@ impl RedisPath {
 
     /// Waits until the region's other daemons count the current subscriptions.
     pub(crate) async fn share_subscriptions(&self) {
+        self.find_event_listeners(&lock(&self.state.peer_subscriptions.counts));
         let view = self.local.view.load_full();
         if view.neighbours.is_empty() || !self.local.has_format(REDIS_LISTS) {
             return;
@@ -105,6 +128,7 @@ impl RedisPath {
         let mut streaming = BTreeSet::new();
         loop {
             let current = *version.borrow_and_update();
+            self.find_event_listeners(&lock(&self.state.peer_subscriptions.counts));
             let has_subscribers = !self.state.channels.is_empty();
             for peer in self.local.others() {
                 let is_behind = self.state.peer_subscriptions.acknowledged.borrow().get(&peer).is_some_and(|known| *known < current);
@@ -185,7 +209,9 @@ impl RedisPath {
             () = stopped(&mut stopping) => {}
             () = receive => {}
         }
-        lock(&self.state.peer_subscriptions.counts).retain(|_, counts| counts.stream != stream);
+        let mut all = lock(&self.state.peer_subscriptions.counts);
+        all.retain(|_, counts| counts.stream != stream);
+        self.find_event_listeners(&all);
     }
 
     /// Returns `false` if a later stream has replaced this one.
@@ -203,6 +229,7 @@ impl RedisPath {
                 names.insert(name, count);
             }
         }
+        self.find_event_listeners(&all);
         true
     }
 }

@@ -80,6 +80,8 @@ impl WatchService {
 impl DeadlineFollower {
     async fn run(mut self, lease: Weak<DeadlineLease>) {
         while lease.strong_count() > 0 {
+            let namespaces = lock(&self.context.watches.deadline_leases).len();
+            self.expiries.bytes_max = self.context.local.options.watch.recent_bytes / namespaces.max(2);
             self.read_log().await;
             self.list_page();
             let is_busy = self.report_due() == PAGE_KEYS || self.listing.is_some();

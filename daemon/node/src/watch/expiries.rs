@@ -11,7 +11,7 @@ pub(super) struct PendingExpiries {
     due: BTreeMap<(WallMicros, Key), Version>,
     deadlines: BTreeMap<Key, WallMicros>,
     bytes: usize,
-    bytes_max: usize,
+    pub(super) bytes_max: usize,
     /// The earliest deadline that was dropped.
     pub(super) dropped_from: Option<WallMicros>,
 }

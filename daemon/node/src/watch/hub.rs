@@ -63,6 +63,8 @@ pub(super) struct WatchHub {
     has_listeners: bool,
     /// Whether enough peers were followed at the last tick to miss no change.
     had_sources: bool,
+    /// The listeners that want states, as watchers do.
+    state_listeners: Vec<Weak<dyn KeyListener>>,
     /// The versions that were delivered to all watchers.
     delivered: DeliveredVersions,
     /// The versions that were delivered only to resumed watchers. They may be later than those in `delivered`.
@@ -107,6 +109,7 @@ impl WatchHub {
             joins: Vec::new(),
             has_listeners: false,
             had_sources: false,
+            state_listeners: Vec::new(),
             delivered: DeliveredVersions::new(keys_max),
             ahead: DeliveredVersions::new(keys_max),
             reading: HubReads::default(),
@@ -195,6 +198,10 @@ impl WatchHub {
             match joiner {
                 Joiner::Watcher { prefix, from, reply } if is_sufficient => self.join(prefix, from, reply),
                 Joiner::Listener { listener, reply } if is_sufficient && (is_complete || until <= now) => {
+                    if listener.upgrade().is_some_and(|listener| listener.wants_states()) {
+                        self.begin_reading();
+                        self.state_listeners.push(Weak::clone(&listener));
+                    }
                     self.context.watches.listeners.add(&self.ns, listener);
                     let _ = reply.send(Ok(()));
                 }
@@ -202,6 +209,17 @@ impl WatchHub {
                 Joiner::Watcher { reply, .. } => _ = reply.send(Err(too_few())),
                 Joiner::Listener { reply, .. } => _ = reply.send(Err(too_few())),
             }
+        }
+    }
+
+    fn reads_states(&self) -> bool {
+        self.watchers.len() > 0 || !self.state_listeners.is_empty()
+    }
+
+    /// Writes that were made while no states were read need not be delivered.
+    fn begin_reading(&mut self) {
+        if self.is_strong && !self.reads_states() {
+            self.delivered = DeliveredVersions::new(self.context.local.options.watch.recent);
         }
     }
 
@@ -215,10 +233,7 @@ impl WatchHub {
             .as_ref()
             .filter(|_| self.is_strong)
             .map(|from| ReplayState::new(Arc::clone(&from.cursor), skew_ms, watch.recent, watch.queue.events));
-        if self.is_strong && self.watchers.len() == 0 {
-            // Writes made while there were no watchers need not be delivered.
-            self.delivered = DeliveredVersions::new(watch.recent);
-        }
+        self.begin_reading();
         let number = self.watchers.add(prefix.clone(), out.clone(), from.as_ref(), replay);
         let Some(from) = from else {
             out.beat(Some(self.cursor()));
@@ -327,7 +342,7 @@ impl WatchHub {
 
     /// Handles a changed key. An eventual key in the local store is delivered at once, and any other is queued for a read.
     fn changed(&mut self, noted: ChangeRecord) {
-        if self.watchers.len() == 0 || (self.delivered.has(&noted.key, noted.version) && !noted.is_expiry) {
+        if !self.reads_states() || (self.delivered.has(&noted.key, noted.version) && !noted.is_expiry) {
             return;
         }
         let slot = ClusterView::slot(&self.ns, noted.key.as_bytes());
@@ -385,6 +400,9 @@ impl WatchHub {
             return;
         }
         self.record_delivery(key, &shown);
+        for listener in self.state_listeners.iter().filter_map(Weak::upgrade) {
+            shown.report_to(key, &*listener);
+        }
         let what = match shown.happened {
             ChangeKind::Put(_) => "put",
             ChangeKind::Delete => "delete",
@@ -420,6 +438,9 @@ impl WatchHub {
     /// Sends every watcher a gap event.
     fn gap(&mut self, label: &'static str, reason: &'static str) {
         metrics::counter!("isochrone_watch_gaps_total", "reason" => label).increment(self.watchers.len() as u64);
+        for listener in self.state_listeners.iter().filter_map(Weak::upgrade) {
+            listener.missed_states();
+        }
         self.watchers.gap(&reason.into(), &self.cursor());
     }
 
@@ -447,6 +468,7 @@ impl WatchHub {
     /// Periodic work, about ten times a second.
     fn tick(&mut self) {
         self.turn += 1;
+        self.state_listeners.retain(|listener| listener.strong_count() > 0);
         let has_sources = self.sources.are_sufficient(|node| node == self.context.local.id() || self.peers.is_up(node));
         if self.had_sources && !has_sources {
             self.notify_missed();

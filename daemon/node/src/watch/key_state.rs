@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use isochrone_command::internal::{KeyListener, StoredChange};
 use isochrone_command::{ChangeKind, Refusal, WatchEvent, revision_version};
 use isochrone_config::{Mode, Retention};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Version, WallMicros};
@@ -33,6 +34,8 @@ pub(super) struct ObservedState {
     pub(super) happened: ChangeKind,
     /// Whether a delete is an eviction (C12).
     pub(super) is_eviction: bool,
+    /// Whether that is only because a new string has arrived without its bytes (C8).
+    pub(super) is_announced: bool,
     /// When the value expires, excluding the allowed clock skew.
     pub(super) expires: Option<WallMicros>,
     /// Whether the replica that was read may lack a later version, which a watcher has seen at another daemon.
@@ -43,7 +46,16 @@ pub(super) struct ObservedState {
 
 impl ObservedState {
     fn new(version: Version, happened: ChangeKind) -> Self {
-        Self { version, logged: version, happened, is_eviction: false, expires: None, is_doubtful: false, earlier: Vec::new() }
+        Self {
+            version,
+            logged: version,
+            happened,
+            is_eviction: false,
+            is_announced: false,
+            expires: None,
+            is_doubtful: false,
+            earlier: Vec::new(),
+        }
     }
 
     pub(super) fn into_event(self, key: Key, cursor: Arc<str>) -> Arc<WatchEvent> {
@@ -52,6 +64,25 @@ impl ObservedState {
         } else {
             WatchEvent::new(key, self.version, self.happened, cursor)
         })
+    }
+
+    /// Reports this state, and a strong key's earlier ones.
+    pub(super) fn report_to(&self, key: &Key, listener: &dyn KeyListener) {
+        for earlier in &self.earlier {
+            match earlier.write.as_ref().map(|write| &write.value) {
+                Some(Some(_)) => listener.stored(key, earlier.version.hlc.0, StoredChange::Written),
+                Some(None) => listener.stored(key, earlier.version.hlc.0, StoredChange::Deleted),
+                None => listener.missed_states(),
+            }
+        }
+        let change = match self.happened {
+            ChangeKind::Put(_) => StoredChange::Written,
+            ChangeKind::Delete if self.is_announced => StoredChange::Written,
+            ChangeKind::Delete if self.is_eviction => StoredChange::Evicted,
+            ChangeKind::Delete => StoredChange::Deleted,
+            ChangeKind::Expire => StoredChange::Expired,
+        };
+        listener.stored(key, self.version.hlc.0, change);
     }
 
     /// Whether this is the state of a strong key.
@@ -108,8 +139,12 @@ fn includes_change(shown: Option<&ObservedState>, noted: &ChangeRecord) -> bool 
 }
 
 impl WatchService {
-    fn observed(&self, ns: &Namespace, record: Record) -> Option<ObservedState> {
-        ObservedState::of_record(self.local.flushes.apply(ns, record), self.local.now(), self.local.options.clock.ahead_ms_max)
+    fn observed(&self, ns: &Namespace, record: Record, noted: &ChangeRecord) -> Option<ObservedState> {
+        // Dropping a string's bytes is logged at a later time than its version's.
+        let is_announced = lacks_bytes(&record) && noted.at == noted.version.hlc;
+        let state =
+            ObservedState::of_record(self.local.flushes.apply(ns, record), self.local.now(), self.local.options.clock.ahead_ms_max)?;
+        Some(ObservedState { is_announced: is_announced && state.is_eviction, ..state })
     }
 
     /// Reads a key from the local replica. If the record has been collected, the state is derived from the logged change.
@@ -117,7 +152,7 @@ impl WatchService {
         let slot = ClusterView::slot(ns, noted.key.as_bytes());
         let record = self.store.get(slot, ns, Kind::Value, noted.key.as_bytes())?;
         Ok(match record {
-            Some(record) => self.observed(ns, record),
+            Some(record) => self.observed(ns, record, noted),
             None => self.collected_state(ns, noted, true),
         })
     }
@@ -191,7 +226,7 @@ impl WatchService {
             .await
         {
             Ok(found) => match found.record {
-                Some(record) => self.observed(ns, record),
+                Some(record) => self.observed(ns, record, noted),
                 None => Some(shown).filter(|shown| !matches!(shown.happened, ChangeKind::Put(_))),
             },
             Err(_) => Some(ObservedState { is_doubtful: true, ..shown }),
@@ -217,7 +252,7 @@ impl WatchService {
         let wanted = KeyLookup { spec, slot, ns, kind: Kind::Value, key: &noted.key, session: &Session::default(), deadline };
         let found = self.reads.find(&view, &wanted).await?;
         Ok(match found.record {
-            Some(record) => self.observed(ns, record),
+            Some(record) => self.observed(ns, record, noted),
             // Every replica has had this write, so the record must have been collected.
             None if noted.is_expiry || noted.version.hlc <= self.watermarks.stable() => self.collected_state(ns, noted, false),
             None => None,

@@ -1,4 +1,4 @@
-//! Listeners learn only the names of keys that may have changed, so they cost no reads.
+//! Listeners learn the names of keys that may have changed. That costs no reads, unless they also want the states.
 //!
 //! A change is reported once for each replica that the hub follows. That includes the replica from which this daemon reads the key.
 

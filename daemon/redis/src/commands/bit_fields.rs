@@ -122,9 +122,15 @@ pub(super) fn bitfield(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Resul
     batch.check_value_bytes(length)?;
     let mut string = old.to_vec();
     string.resize(length.max(old.len()), 0);
-    let replies = operations.iter().map(|(field, action)| field.apply(*action, &mut string).map_or(Reply::Nil, Reply::Integer)).collect();
-    if string != old {
-        put_keeping_expiry(batch, arguments[1], string.into())?;
+    let mut replies = Vec::new();
+    let mut has_written = string.len() > old.len();
+    for (field, action) in &operations {
+        let before = field.read(&string);
+        replies.push(field.apply(*action, &mut string).map_or(Reply::Nil, Reply::Integer));
+        has_written |= field.read(&string) != before;
+    }
+    if has_written {
+        put_keeping_expiry(batch, arguments[1], string.into(), "setbit")?;
     }
     Ok(Reply::Array(replies))
 }

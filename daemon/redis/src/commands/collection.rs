@@ -32,11 +32,25 @@ pub(super) fn remove_named(
             removed += 1;
         }
     }
+    if removed > 0 {
+        batch.notify_command(arguments[1]);
+    }
     Ok(Reply::Integer(removed))
 }
 
-pub(super) fn remove_all<'a>(batch: &mut Batch<'_>, key: &[u8], names: impl IntoIterator<Item = &'a Bytes>) -> Result<()> {
-    names.into_iter().try_for_each(|name| batch.write(key, Effect::Remove(name.clone())))
+pub(super) fn remove_all<'a>(
+    batch: &mut Batch<'_>,
+    key: &[u8],
+    names: impl ExactSizeIterator<Item = &'a Bytes>,
+    event: &'static str,
+) -> Result<()> {
+    if names.len() > 0 {
+        for name in names {
+            batch.write(key, Effect::Remove(name.clone()))?;
+        }
+        batch.notify(key, event);
+    }
+    Ok(())
 }
 
 pub(super) fn parse_cursor(argument: &[u8]) -> Result<u64> {

@@ -72,13 +72,19 @@ fn expire_if(batch: &mut Batch<'_>, arguments: Arguments<'_>, format: TimeFormat
 
 /// A time that is not in the future deletes the key.
 pub(super) fn set_expiry(batch: &mut Batch<'_>, key: &[u8], at_ms: i64) -> Result<()> {
-    batch.write(key, if at_ms <= batch.now_ms { Effect::Delete } else { Effect::SetExpiry(Some(at_ms)) })
+    if at_ms <= batch.now_ms {
+        return batch.delete(key).map(drop);
+    }
+    batch.write(key, Effect::SetExpiry(Some(at_ms)))?;
+    batch.notify(key, "expire");
+    Ok(())
 }
 
 pub(super) fn persist(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
     let expires = batch.get(arguments[1])?.is_some_and(|entry| entry.expires_at_ms.is_some());
     if expires {
         batch.write(arguments[1], Effect::SetExpiry(None))?;
+        batch.notify(arguments[1], "persist");
     }
     Ok(Reply::flag(expires))
 }

@@ -29,6 +29,7 @@ fn set_fields(batch: &mut Batch<'_>, arguments: Arguments<'_>, command: &str) ->
     for [field, value] in fields {
         batch.write(arguments[1], Effect::SetField { field: owned(field), value: owned(value) })?;
     }
+    batch.notify(arguments[1], "hset");
     Ok(Reply::count(batch.hash(arguments[1])?.len() - before))
 }
 
@@ -74,6 +75,7 @@ pub(super) fn hincrby(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result
     let current = batch.hash(key)?.get(field).map_or(Some(0), |value| parse_integer(value));
     let sum = current.ok_or(error("ERR hash value is not an integer"))?.checked_add(by).ok_or(OVERFLOW)?;
     batch.write(key, Effect::IncrementField { field: owned(field), by: Amount::Integer(by), result: sum.to_string().into() })?;
+    batch.notify_command(key);
     Ok(Reply::Integer(sum))
 }
 
@@ -88,6 +90,7 @@ pub(super) fn hincrbyfloat(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> R
     if !by.survives_f64() {
         batch.write(key, Effect::ExactOperand(owned(arguments[3])))?;
     }
+    batch.notify_command(key);
     Ok(Reply::Bulk(result))
 }
 

@@ -34,7 +34,13 @@ fn move_key(batch: &mut Batch<'_>, source: &[u8], destination: &[u8], replace: b
     if !batch.load_bytes(source)? {
         return Err(error("ERR no such key"));
     }
-    Ok(source != destination && copy_key(batch, "rename", source, destination, replace)? && batch.delete(source)?)
+    if source == destination || !copy_key(batch, "rename", source, destination, replace)? {
+        return Ok(false);
+    }
+    batch.write(source, Effect::Delete)?;
+    batch.notify(source, "rename_from");
+    batch.notify(destination, "rename_to");
+    Ok(true)
 }
 
 pub(super) fn copy(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
@@ -50,7 +56,11 @@ pub(super) fn copy(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Re
     if arguments[1] == arguments[2] {
         return Err(error("ERR source and destination objects are the same"));
     }
-    copy_key(batch, "copy", arguments[1], arguments[2], replace).map(Reply::flag)
+    let has_copied = copy_key(batch, "copy", arguments[1], arguments[2], replace)?;
+    if has_copied {
+        batch.notify(arguments[2], "copy_to");
+    }
+    Ok(Reply::flag(has_copied))
 }
 
 fn copy_key(batch: &mut Batch<'_>, command: &'static str, source: &[u8], destination: &[u8], replace: bool) -> Result<bool> {

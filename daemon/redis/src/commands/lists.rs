@@ -39,6 +39,7 @@ fn push(batch: &mut Batch<'_>, key: &[u8], mut elements: Vec<Bytes>, end: End) -
     }
     let index = if end == End::Left { 0 } else { length };
     splice(batch, key, index..index, elements)?;
+    batch.notify(key, if end == End::Left { "lpush" } else { "rpush" });
     Ok(length + count)
 }
 
@@ -51,6 +52,9 @@ pub(super) fn pop(batch: &mut Batch<'_>, key: &[u8], count: usize, end: End) -> 
         popped.reverse();
     }
     splice(batch, key, range, Vec::new())?;
+    if count > 0 {
+        batch.notify(key, if end == End::Left { "lpop" } else { "rpop" });
+    }
     Ok(popped)
 }
 
@@ -157,7 +161,9 @@ pub(super) fn lset(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Re
         return Err(error("ERR no such key"));
     }
     let position = position_of(arguments[2], length)?.ok_or(error("ERR index out of range"))?;
-    splice(batch, arguments[1], position..position + 1, vec![owned(arguments[3])]).map(|()| Reply::OK)
+    splice(batch, arguments[1], position..position + 1, vec![owned(arguments[3])])?;
+    batch.notify_command(arguments[1]);
+    Ok(Reply::OK)
 }
 
 pub(super) fn lrange(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
@@ -173,7 +179,13 @@ pub(super) fn ltrim(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<R
     let length = batch.list(arguments[1])?.len();
     let kept = rank_range(start, stop, length);
     splice(batch, arguments[1], kept.end..length, Vec::new())?;
-    splice(batch, arguments[1], 0..kept.start, Vec::new()).map(|()| Reply::OK)
+    splice(batch, arguments[1], 0..kept.start, Vec::new())?;
+    if length > 0 {
+        // There is an event even if nothing was removed.
+        batch.charge(arguments[1].len())?;
+        batch.notify_command(arguments[1]);
+    }
+    Ok(Reply::OK)
 }
 
 pub(super) fn linsert(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
@@ -183,7 +195,9 @@ pub(super) fn linsert(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result
     let Some(pivot) = list.iter().position(|element| element == arguments[3]) else {
         return Ok(Reply::Integer(if length == 0 { 0 } else { -1 }));
     };
-    splice(batch, arguments[1], pivot + offset..pivot + offset, vec![owned(arguments[4])]).map(|()| Reply::count(length + 1))
+    splice(batch, arguments[1], pivot + offset..pivot + offset, vec![owned(arguments[4])])?;
+    batch.notify_command(arguments[1]);
+    Ok(Reply::count(length + 1))
 }
 
 /// All positions of a list, from the left or from the right.
@@ -203,6 +217,7 @@ pub(super) fn lrem(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Re
     if let (Some(&first), Some(&last)) = (matches.iter().min(), matches.iter().max()) {
         let kept = list.range(first..=last).filter(|element| *element != arguments[3]).cloned().collect();
         splice(batch, arguments[1], first..last + 1, kept)?;
+        batch.notify_command(arguments[1]);
     }
     Ok(Reply::count(matches.len()))
 }

@@ -199,6 +199,7 @@ impl Command {
     }
 
     pub(crate) fn run(&self, batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
+        batch.progress.command = self.name;
         batch.progress.is_read_only = self.access == Access::Read;
         batch.progress.is_only_if_missing = self.is_only_if_missing(arguments);
         if self.needs_strong_keys() {

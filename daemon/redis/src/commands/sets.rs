@@ -18,9 +18,18 @@ fn members_reply(set: &Set) -> Reply {
 }
 
 pub(super) fn sadd(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    let before = batch.set(arguments[1])?.len();
-    arguments[2..].iter().try_for_each(|member| batch.write(arguments[1], Effect::AddMember(owned(member))))?;
-    Ok(Reply::count(batch.set(arguments[1])?.len() - before))
+    add(batch, arguments[1], &arguments[2..]).map(Reply::count)
+}
+
+/// Returns the number of new members.
+fn add(batch: &mut Batch<'_>, key: &[u8], members: Arguments<'_>) -> Result<usize> {
+    let before = batch.set(key)?.len();
+    members.iter().try_for_each(|member| batch.write(key, Effect::AddMember(owned(member))))?;
+    let added = batch.set(key)?.len() - before;
+    if added > 0 {
+        batch.notify(key, "sadd");
+    }
+    Ok(added)
 }
 
 pub(super) fn srem(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
@@ -53,7 +62,8 @@ pub(super) fn smove(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<R
     let found = batch.set(source)?.contains(member);
     if found && source != destination {
         batch.write(source, Effect::Remove(owned(member)))?;
-        batch.write(destination, Effect::AddMember(owned(member)))?;
+        batch.notify(source, "srem");
+        add(batch, destination, &[member])?;
     }
     Ok(Reply::flag(found))
 }
@@ -66,7 +76,7 @@ pub(super) fn spop(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Re
     let seed = batch.random();
     let selected = select(batch.set(arguments[1])?.table(), count.unwrap_or(1) as i64, seed);
     let members: Vec<Bytes> = selected.into_iter().map(|(member, ())| member.clone()).collect();
-    remove_all(batch, arguments[1], &members)?;
+    remove_all(batch, arguments[1], members.iter(), "spop")?;
     Ok(if count.is_some() { Reply::Set(members.into_iter().map(Reply::Bulk).collect()) } else { Reply::bulk_or_nil(members.first()) })
 }
 

@@ -112,7 +112,7 @@ fn remove(batch: &mut Batch<'_>, arguments: Arguments<'_>, by: By) -> Result<Rep
     let interval = Interval::parse(by, arguments[2], arguments[3])?;
     let set = batch.sorted_set(arguments[1])?;
     let members = members_at(set, interval.ranks(set, false), false);
-    remove_all(batch, arguments[1], members.iter().map(|(member, _)| member)).map(|()| Reply::count(members.len()))
+    remove_all(batch, arguments[1], members.iter().map(|(member, _)| member), batch.progress.command).map(|()| Reply::count(members.len()))
 }
 
 pub(super) fn zrange(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {

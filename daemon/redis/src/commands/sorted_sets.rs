@@ -53,7 +53,9 @@ fn add(batch: &mut Batch<'_>, arguments: Arguments<'_>, always_increment: bool) 
         return Err(error("ERR INCR option supports a single increment-element pair"));
     }
     let operands = pairs.iter().map(|[score, _]| parse_score(score)).collect::<Option<Vec<_>>>().ok_or(NOT_FLOAT)?;
-    let (mut counted, mut last_score) = (0, None);
+    let mut counted = 0;
+    let mut last_score = None;
+    let mut has_changed = false;
     for (operand, [_, member]) in operands.into_iter().zip(pairs) {
         let current = batch.sorted_set(arguments[1])?.score(member);
         if if current.is_some() { nx } else { xx } {
@@ -70,7 +72,11 @@ fn add(batch: &mut Batch<'_>, arguments: Arguments<'_>, always_increment: bool) 
             if increment { Effect::IncrementScore { member, by: operand, result: score } } else { Effect::SetScore { member, score } };
         batch.write(arguments[1], effect)?;
         counted += i64::from(current.is_none_or(|current| count_changed && current != score));
+        has_changed |= current != Some(score);
         last_score = Some(score);
+    }
+    if has_changed {
+        batch.notify(arguments[1], if increment { "zincr" } else { "zadd" });
     }
     Ok(if increment { score_reply(last_score) } else { Reply::Integer(counted) })
 }
@@ -159,7 +165,7 @@ fn pop(batch: &mut Batch<'_>, key: &[u8], count: usize, highest: bool) -> Result
     let set = batch.sorted_set(key)?;
     let count = count.min(set.len());
     let members = members_at(set, if highest { set.len() - count..set.len() } else { 0..count }, highest);
-    remove_all(batch, key, members.iter().map(|(member, _)| member)).map(|()| members)
+    remove_all(batch, key, members.iter().map(|(member, _)| member), if highest { "zpopmax" } else { "zpopmin" }).map(|()| members)
 }
 
 pub(super) fn zrandmember(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {

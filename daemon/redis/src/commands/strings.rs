@@ -22,12 +22,19 @@ const EXPIRY_OPTIONS: [(&str, TimeFormat); 4] = [
 ];
 
 fn put(batch: &mut Batch<'_>, key: &[u8], value: Bytes, expires_at_ms: Option<i64>) -> Result<()> {
-    batch.write(key, Effect::Replace(Entry { value: Value::String(value), expires_at_ms }))
+    batch.write(key, Effect::Replace(Entry { value: Value::String(value), expires_at_ms }))?;
+    batch.notify(key, "set");
+    if expires_at_ms.is_some() {
+        batch.notify(key, "expire");
+    }
+    Ok(())
 }
 
-pub(super) fn put_keeping_expiry(batch: &mut Batch<'_>, key: &[u8], value: Bytes) -> Result<()> {
+pub(super) fn put_keeping_expiry(batch: &mut Batch<'_>, key: &[u8], value: Bytes, event: &'static str) -> Result<()> {
     let expires_at_ms = batch.get(key)?.and_then(|entry| entry.expires_at_ms);
-    put(batch, key, value, expires_at_ms)
+    batch.write(key, Effect::Replace(Entry { value: Value::String(value), expires_at_ms }))?;
+    batch.notify(key, event);
+    Ok(())
 }
 
 fn parse_expiry(batch: &Batch<'_>, (format, argument): ExpiryOption<'_>, command: &str) -> Result<i64> {
@@ -66,7 +73,7 @@ pub(super) fn set(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Rep
         return Ok(old.unwrap_or(Reply::Nil));
     }
     if keep_expiry {
-        put_keeping_expiry(batch, key, owned(value))?;
+        put_keeping_expiry(batch, key, owned(value), "set")?;
     } else {
         put(batch, key, owned(value), expires_at_ms)?;
     }
@@ -152,7 +159,7 @@ fn overwrite(batch: &mut Batch<'_>, key: &[u8], offset: usize, part: &[u8]) -> R
     let mut value = vec![0; length];
     value[..old.len()].copy_from_slice(&old);
     value[offset..offset + part.len()].copy_from_slice(part);
-    put_keeping_expiry(batch, key, value.into()).map(|()| Reply::count(length))
+    put_keeping_expiry(batch, key, value.into(), batch.progress.command).map(|()| Reply::count(length))
 }
 
 pub(super) fn getrange(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
@@ -185,7 +192,9 @@ pub(super) fn decrby(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<
 fn add(batch: &mut Batch<'_>, key: &[u8], by: i64) -> Result<Reply> {
     let sum = batch.counter(key)?.map_or(Ok(0), integer)?.checked_add(by).ok_or(OVERFLOW)?;
     let result = owned(itoa::Buffer::new().format(sum).as_bytes());
-    batch.write(key, Effect::Increment { by: Amount::Integer(by), result }).map(|()| Reply::Integer(sum))
+    batch.write(key, Effect::Increment { by: Amount::Integer(by), result })?;
+    batch.notify(key, "incrby");
+    Ok(Reply::Integer(sum))
 }
 
 pub(super) fn incrbyfloat(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
@@ -196,5 +205,6 @@ pub(super) fn incrbyfloat(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Re
     if !by.survives_f64() {
         batch.write(arguments[1], Effect::ExactOperand(owned(arguments[2])))?;
     }
+    batch.notify_command(arguments[1]);
     Ok(Reply::Bulk(result))
 }

@@ -17,7 +17,7 @@ use crate::{PROTOCOLS, compare_generated, seeds};
 
 /// An evictable, a durable and a strong namespace.
 pub(crate) const DATABASES: [u8; 3] = [0, 1, STRONG_DATABASE];
-const STRONG_DATABASE: u8 = 2;
+pub(crate) const STRONG_DATABASE: u8 = 2;
 
 /// Commands that depend on the state of their connection, and some that change keys. Each has exactly one reply.
 const SESSION_COMMANDS: &str = "
@@ -44,11 +44,15 @@ impl Cluster {
         Self { process, addresses: ready["regions"].as_array().expect("regions").iter().map(address).collect(), _directory: directory }
     }
 
+    pub(crate) fn connect_to(&self, daemon: usize, protocol: Protocol) -> Connection {
+        let stream = TcpStream::connect(&self.addresses[daemon]).expect("a connection");
+        stream.set_read_timeout(Some(REPLY_TIMEOUT)).expect("a timeout");
+        Connection::new(stream, protocol)
+    }
+
     /// Connects to the first daemon, and empties the database.
     pub(crate) fn connect(&self, database: u8, protocol: Protocol) -> Connection {
-        let stream = TcpStream::connect(&self.addresses[0]).expect("a connection");
-        stream.set_read_timeout(Some(REPLY_TIMEOUT)).expect("a timeout");
-        let mut connection = Connection::new(stream, protocol);
+        let mut connection = self.connect_to(0, protocol);
         for reply in connection.pipeline(&[words(&format!("select {database}")), words("flushdb")]) {
             assert_eq!(reply.1, b"OK", "{reply:?}");
         }

@@ -40,12 +40,15 @@ fn is_known_difference(pair: &Pair, command: &Words) -> bool {
     let arguments: Vec<_> = command[if command[0] == b"eval" { 3 } else { 0 }..].iter().map(Vec::as_slice).collect();
     let has_unsupported_key = Command::resolve(&arguments).is_ok_and(|call| call.keys(&arguments).any(|key| !pair.supports(key)));
     let lacks_lists = pair.daemon.is_some() && !pair.is_strong && Command::named(name.as_bytes()).is_some_and(Command::needs_strong_keys);
+    let sets_deadline = name.contains("expire") || name.ends_with("setex") || ["ex", "px", "exat", "pxat"].into_iter().any(has);
     // Ranges by name are defined only if all scores are equal.
     ((name.contains("lex") || has("bylex")) && command.iter().any(has_different_scores))
         // The limit on values is lower, and its message names it.
         || (name == "setrange" && has("9223372036854775807"))
         || has_unsupported_key
         || lacks_lists
+        // Whether such a key is deleted or expires first is a race.
+        || (pair.has_subscribers && sets_deadline && ["1", "2", "3"].into_iter().any(has))
         // Redis calls a timeout that overflows negative.
         || (name.starts_with('b') && (has("9223372036854775807") || has("99999999999999999999")))
         // A daemon stores deadlines in microseconds, which ends in the year 586,524.

@@ -16,8 +16,10 @@ pub(crate) struct Pair {
     pub(crate) daemon: Option<Connection>,
     /// Whether the daemon's database is strong, and so has lists.
     pub(crate) is_strong: bool,
-    redis: Connection,
-    _server: Redis,
+    /// Whether keyspace events are compared too.
+    pub(crate) has_subscribers: bool,
+    pub(crate) redis: Connection,
+    pub(crate) server: Redis,
     protocol: Protocol,
     /// Printed with a difference.
     pub(crate) context: String,
@@ -31,7 +33,8 @@ impl Pair {
             daemon: None,
             is_strong: false,
             redis: server.connect(protocol),
-            _server: server,
+            server,
+            has_subscribers: false,
             protocol,
             context: String::new(),
         }

@@ -1,4 +1,4 @@
-//! Compares all that several connections receive: replies, messages and invalidations, and their order.
+//! Compares all that several connections receive: replies, messages, keyspace events and invalidations, and their order.
 //!
 //! Replies and messages must be equal. A daemon may repeat an invalidation, so those are compared by their result: at every other
 //! frame, a client may have cached only keys that it would also have with Redis.
@@ -10,10 +10,11 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use crate::daemon::{Cluster, DATABASES};
+use crate::daemon::{Cluster, DATABASES, STRONG_DATABASE};
+use crate::pair::Pair;
 use crate::redis::{Connection, Frame, Redis};
-use crate::seeds;
 use crate::support::words;
+use crate::{compare_generated, seeds};
 
 /// Each connection's protocol, its tracking options, and the connection that gets its invalidations.
 const CLIENTS: [(Protocol, Option<&str>, usize); 9] = [
@@ -151,6 +152,49 @@ fn every_connection_gets_the_same_replies_messages_and_invalidations() {
                     ours.0 == expected.0 && ours.1 == expected.1 && ours.2.is_subset(&expected.2),
                     "seed {seed}, database {database}, step {step}, client {client}: {requests:?}\n   ours: {ours:?}\n  Redis: {expected:?}"
                 );
+            }
+        }
+    }
+}
+
+/// Reads keyspace events up to the message `end`.
+fn events_until_end(subscriber: &mut Connection) -> Vec<Frame> {
+    std::iter::repeat_with(|| subscriber.receive()).take_while(|frame| frame.2[0].1 == b"pmessage").collect()
+}
+
+#[test]
+fn generated_commands_cause_the_same_keyspace_events_in_every_region() {
+    for seed in seeds() {
+        // The sweep would report the flushed keys of an earlier seed.
+        let cluster = Cluster::start(5);
+        for database in DATABASES {
+            let mut pair = Pair::new(Resp3);
+            pair.daemon = Some(cluster.connect(database, Resp3));
+            pair.is_strong = database == STRONG_DATABASE;
+            pair.has_subscribers = true;
+            pair.redis.pipeline(&[words(&format!("select {database}")), words("config set notify-keyspace-events KEA")]);
+            let mut subscribers = [pair.server.connect(Resp2), cluster.connect_to(0, Resp2), cluster.connect_to(3, Resp2)];
+            for subscriber in &mut subscribers {
+                subscriber.pipeline(&[
+                    words(&format!("select {database}")),
+                    words(&format!("psubscribe __key*@{database}__:*")),
+                    words("subscribe end"),
+                ]);
+            }
+            let daemon = pair.daemon.as_mut().expect("a daemon");
+            assert!((0..100_000).any(|_| daemon.call(&words("pubsub numsub end")).2[1].1 == b"2"), "a subscription is not counted");
+            compare_generated(&mut pair, seed * 3 + u64::from(database), 800);
+            for publisher in [&mut pair.redis, pair.daemon.as_mut().expect("a daemon")] {
+                publisher.call(&words("publish end now"));
+            }
+            let [expected, near, far] = subscribers.each_mut().map(events_until_end);
+            assert!(expected.len() > 200);
+            for ours in [near, far] {
+                let same = ours.iter().zip(&expected).take_while(|(ours, expected)| ours == expected).count();
+                let around = |events: &[Frame]| {
+                    Vec::from_iter(events.iter().skip(same.saturating_sub(4)).take(8).map(|event| event.2[2..].to_vec()))
+                };
+                assert_eq!(around(&ours), around(&expected), "seed {seed}, database {database}, event {same}");
             }
         }
     }
