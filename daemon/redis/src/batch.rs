@@ -320,6 +320,7 @@ impl<'a> Batch<'a> {
     }
 
     fn notice_change(&mut self, key: &[u8]) {
+        self.keyspace.report_change(key);
         let BatchProgress { notice_level, notices, .. } = &mut self.progress;
         if *notice_level >= NoticeLevel::Changes && !matches!(notices.last(), Some(Notice::Changed(last)) if last == key) {
             notices.push(Notice::Changed(Bytes::copy_from_slice(key)));

@@ -57,6 +57,10 @@ pub trait Keyspace {
     #[doc(hidden)]
     fn report_refusal(&self, _command: &'static str, _error: &str) {}
 
+    /// Called after each write that Redis would have made too. It may still be undone.
+    #[doc(hidden)]
+    fn report_change(&mut self, _key: &[u8]) {}
+
     /// Called when a small value creates a key on condition that it was missing. That is how a lock is acquired.
     #[doc(hidden)]
     fn report_claim(&self, _key: &[u8]) {}

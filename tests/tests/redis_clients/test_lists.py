@@ -54,7 +54,7 @@ def test_a_client_that_has_timed_out_or_left_takes_nothing(daemon, key):
 def test_r12_an_element_goes_back_if_its_client_leaves_during_the_write(own_regions, command):
     far = own_regions[2]
     client = own_regions[0].client(STRONG)
-    client.rpush("jobs", "second", "first")
+    client.rpush("jobs", "job", "job")
     # A later and later disconnect falls into the write at some point.
     for milliseconds in range(10, 1000, 20):
         with connect(far.port, STRONG) as worker:
@@ -62,13 +62,13 @@ def test_r12_an_element_goes_back_if_its_client_leaves_during_the_write(own_regi
             time.sleep(milliseconds / 1000)
             worker.tcp.shutdown(socket.SHUT_WR)
             if worker.read_until_closed():
-                client.pipeline().rpush("jobs", "first").delete("taken").execute()
+                client.pipeline().rpush("jobs", "job").lpop("taken").execute()
         time.sleep(1)
         if b"isochrone_redis_pops_undone_total" in request("GET", f"{far.admin}/metrics").body:
             break
     else:
         pytest.fail("no pop was undone")
-    eventually(lambda: [client.lrange(name, 0, -1) for name in ("jobs", "taken")], [[b"second", b"first"], []])
+    eventually(lambda: [client.lrange(name, 0, -1) for name in ("jobs", "taken")], [[b"job", b"job"], []])
 
 
 def test_waiters_for_other_types_and_destinations_do_not_hide_a_push(daemon, key):

@@ -62,6 +62,16 @@ def test_a_client_drops_its_strong_keys_when_its_daemon_loses_the_majority(own_r
             assert invalidation() is None
 
 
+def test_a_client_learns_that_the_target_of_its_redirect_is_closed(daemon, key):
+    with connect(daemon.port) as reader:
+        with connect(daemon.port) as listener:
+            target = listener.call("CLIENT", "ID")
+            assert reader.call("CLIENT", "TRACKING", "ON", "REDIRECT", target) == "+OK"
+        eventually(lambda: reader.call("CLIENT", "TRACKINGINFO")[1], [b"on", b"broken_redirect"])
+        reader.tcp.sendall(f"HELLO 3\r\nGET {key}\r\nSET {key} 1\r\nQUIT\r\n".encode())
+        assert reader.read_until_closed().endswith(b"+OK\r\n>2\r\n$21\r\ntracking-redir-broken\r\n:%d\r\n+OK\r\n" % target)
+
+
 def test_a_namespace_that_replicates_only_keys_invalidates_at_both_homes(tmp_path, key):
     namespace = '[[namespace]]\nname = "pages"\nmode = "eventual"\nkind = "evictable"\nreplicate = "keys"\n'
     with cluster(tmp_path, ["us-east", "us-east", "eu-west"]) as [near, _, far]:
@@ -125,13 +135,13 @@ def test_keys_from_before_the_subscription_expire_on_time_although_their_deadlin
         for database in (CACHE, DATA):
             pipeline = daemon.client(database).pipeline(transaction=False)
             for number, name in enumerate(names):
-                pipeline.set(name, 1, px=4000 + 5 * number)
+                pipeline.set(name, 1, px=8000 + 5 * number)
             began = time.monotonic()
             pipeline.execute()
             with connect(daemon.port) as subscriber:
                 subscriber.call("SUBSCRIBE", f"__keyevent@{database}__:expired")
                 assert {subscriber.read()[2] for _ in names} == names
-            assert time.monotonic() - began < 30, "they were left to the sweep"
+            assert time.monotonic() - began < 35, "they were left to the sweep"
 
 
 def test_the_flags_are_kept_and_select_the_events(tmp_path):

@@ -28,6 +28,9 @@ use crate::cluster::home_state::{HAND_OVER_POLL, HomePhase};
 use crate::cluster::view::ClusterView;
 use crate::options::Mutation;
 
+/// How often a transaction runs again after redundant writes of its watched keys.
+const WATCH_RETRIES: usize = 3;
+
 /// A reply for each command of a transaction, or for the first few of a pipeline. `None` if a watched key has changed.
 type Replies = Result<Option<Vec<CommandResult>>, Refusal>;
 
@@ -63,7 +66,19 @@ fn part_of(batch: &RedisBatch, commands: Vec<Vec<Bytes>>) -> RedisBatch {
 
 impl RedisPath {
     /// Runs a client's batch. A pipeline stops once its replies would fill a message.
-    pub(crate) async fn run(self: &Arc<Self>, batch: RedisBatch) -> Replies {
+    pub(crate) async fn run(self: &Arc<Self>, mut batch: RedisBatch) -> Replies {
+        if !batch.watched.is_empty() {
+            for _ in 0..WATCH_RETRIES {
+                let results = Box::pin(self.run_once(batch.clone())).await?;
+                if results.is_some() || !Box::pin(self.skip_redundant_writes(&mut batch)).await {
+                    return Ok(results);
+                }
+            }
+        }
+        self.run_once(batch).await
+    }
+
+    async fn run_once(self: &Arc<Self>, batch: RedisBatch) -> Replies {
         self.check_ready(&batch.database).await?;
         while self.local.home.phase() == HomePhase::Connecting {
             tokio::time::sleep(HAND_OVER_POLL).await;

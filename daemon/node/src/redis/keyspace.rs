@@ -413,6 +413,12 @@ impl Keyspace for BatchKeys<'_> {
         self.router.path.state.refused.refuse(command, error);
     }
 
+    fn report_change(&mut self, key: &[u8]) {
+        if let Some(position) = self.position(key) {
+            self.keys[position].loaded.has_changed = true;
+        }
+    }
+
     fn report_claim(&self, key: &[u8]) {
         self.router.path.record_claim(self.router.database.namespace_of(key), key, self.now_ms);
     }

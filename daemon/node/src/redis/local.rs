@@ -16,6 +16,7 @@ use isochrone_store::{CachedWrite, Durability, Placed, Write, WriteSet};
 use tokio::time::Instant;
 
 use super::interpreters::interpreter_for;
+use super::redundant_writes::step_from;
 use super::{RedisPath, records};
 use crate::cluster::identity::HLC_HIGH;
 use crate::cluster::slot_locks::SlotGuard;
@@ -43,6 +44,8 @@ pub(super) struct LoadedKey<'a> {
     /// The stable time before it was read from this daemon's store.
     stable: Hlc,
     pub(super) access: KeyAccess,
+    /// Whether a command has made a write that Redis would have made too.
+    pub(super) has_changed: bool,
 }
 
 /// Why a local key is read.
@@ -73,6 +76,7 @@ impl<'a> LoadedKey<'a> {
             lacks_replica: false,
             stable: Hlc::ZERO,
             access: KeyAccess::Use,
+            has_changed: false,
         }
     }
 
@@ -85,7 +89,11 @@ impl<'a> LoadedKey<'a> {
         if let Some(revision) = self.missing_since {
             return KeyVersion(revision.0.into());
         }
-        KeyVersion(wire::with_encoded(&(self.stored, self.exists(now_ms)), xxhash_rust::xxh3::xxh3_128))
+        self.version_with(self.stored, now_ms)
+    }
+
+    fn version_with(&self, stored: Option<Version>, now_ms: i64) -> KeyVersion {
+        KeyVersion(wire::with_encoded(&(stored, self.exists(now_ms)), xxhash_rust::xxh3::xxh3_128))
     }
 }
 
@@ -104,6 +112,12 @@ impl Keyspace for SingleKey<'_, '_> {
 
     fn report_refusal(&self, command: &'static str, error: &str) {
         self.path.state.refused.refuse(command, error);
+    }
+
+    fn report_change(&mut self, _: &[u8]) {
+        if let Some(loaded) = &mut self.loaded {
+            loaded.has_changed = true;
+        }
     }
 
     fn report_claim(&self, key: &[u8]) {
@@ -312,6 +326,10 @@ impl RedisPath {
         for effect in effects.chain(cap).filter(|effect| *effect != Effect::Expired) {
             let version = version.take().unwrap_or_else(|| self.local.stamps.issue_untracked(now));
             loaded.record = self.record_after(loaded, effect, &EditStamp { version, now, stable, settled });
+        }
+        if !loaded.has_changed {
+            let after = loaded.version_with(loaded.record.as_ref().map(|record| record.version), now_ms);
+            self.state.redundant_writes.record(step_from(&loaded.spec.name, &loaded.key, loaded.version(now_ms)), after);
         }
         // Removed elements stay until they are settled, which a partition delays.
         let bytes = loaded.record.as_ref().and_then(Record::as_object).map_or(0, RedisObject::bytes);

@@ -43,6 +43,8 @@ pub(super) enum RedisRequest {
     AwaitArrival(EarlierWrites),
     /// The receiver responds with `true` once its clients can read these writes.
     AwaitReadable(EarlierWrites),
+    /// Watched keys. The response has their versions after the receiver's redundant writes.
+    SkipRedundant(Namespace, Vec<(Key, u128)>),
 }
 
 /// The writes that a message follows.

@@ -35,6 +35,7 @@ mod moved_homes;
 mod pinned;
 mod publish;
 mod records;
+mod redundant_writes;
 mod router;
 mod shape;
 mod statistics;
@@ -72,6 +73,7 @@ use self::lock_keys::LockKeys;
 use self::message_order::MessageOrder;
 use self::messages::{ForwardedOptions, RedisRequest, UnderLocks};
 use self::publish::PeerQueues;
+use self::redundant_writes::RedundantWrites;
 use self::shape::command_of;
 use self::statistics::DatabaseCounts;
 use self::subscriptions::PeerSubscriptions;
@@ -129,6 +131,7 @@ pub(crate) struct RedisState {
     handed_over: ArcSwap<Placement>,
     queues: KeyQueues,
     lock_keys: LockKeys,
+    redundant_writes: RedundantWrites,
     contended_slots: ContendedSlots,
     views: CollectionViews,
     recent_writes: RecentWrites,
@@ -162,6 +165,7 @@ impl RedisState {
             handed_over: ArcSwap::new(placement),
             queues: KeyQueues::default(),
             lock_keys: LockKeys::default(),
+            redundant_writes: RedundantWrites::default(),
             contended_slots: ContendedSlots::default(),
             views: CollectionViews::new(usize::try_from(view_bytes_max).unwrap_or(usize::MAX)),
             recent_writes: RecentWrites::default(),
@@ -255,6 +259,7 @@ impl RedisPath {
         Ok(match wire::read(body)? {
             RedisRequest::Run(batch) => wire::encode(&self.run_forwarded(from, batch, ForwardedOptions::default(), deadline).await),
             RedisRequest::RunWithNotices(batch, options) => wire::encode(&self.run_forwarded(from, batch, options, deadline).await),
+            RedisRequest::SkipRedundant(ns, watched) => wire::encode(&self.state.redundant_writes.follow(&ns, &watched)),
             RedisRequest::EarlierWrites => wire::encode(&self.writes_so_far()),
             RedisRequest::AwaitArrival(writes) => wire::encode(&self.await_arrival(from, &writes, deadline).await),
             RedisRequest::AwaitReadable(writes) => wire::encode(&self.await_readable(&writes, deadline).await),

@@ -47,6 +47,12 @@ struct PeerQueue {
     bytes: Arc<Semaphore>,
 }
 
+impl PeerQueue {
+    fn is_half_empty(&self) -> bool {
+        self.messages.capacity() > QUEUE_MESSAGES / 2 && self.bytes.available_permits() > QUEUE_BYTES / 2
+    }
+}
+
 /// The queues of the peers to which something was published recently.
 #[derive(Default)]
 pub(super) struct PeerQueues(Mutex<BTreeMap<NodeId, PeerQueue>>);
@@ -84,7 +90,9 @@ impl RedisPath {
         let frame = MessageFrame::Event { ns: ns.clone(), key, name, through };
         self.cover_writes(&frame);
         self.deliver(&frame);
-        let peers = self.event_listeners(ns);
+        let mut peers = self.event_listeners(ns);
+        // The store makes up for a dropped event, but not for a dropped message.
+        peers.retain(|peer| lock(&self.state.peer_queues.0).get(peer).is_none_or(PeerQueue::is_half_empty));
         if !peers.is_empty() && self.local.has_format(REDIS_NOTICES) {
             self.enqueue(peers, wire::MESSAGES, &wire::encode(&frame));
         }

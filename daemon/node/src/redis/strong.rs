@@ -123,7 +123,8 @@ impl RedisPath {
         is_conditional: bool,
         now_ms: i64,
     ) -> Result<Option<WriteOp>, Refusal> {
-        if effects.is_empty() || (is_conditional && loaded.stored.is_none() && loaded.entry.is_none()) {
+        let stayed_missing = loaded.stored.is_none() && effects.iter().all(|effect| *effect == Effect::Delete);
+        if effects.is_empty() || (is_conditional && stayed_missing) {
             return Ok(None);
         }
         records::expiry_cap(loaded.spec, loaded.entry.as_ref(), now_ms).inspect(|cap| cap.apply_to(&mut loaded.entry));
@@ -165,7 +166,9 @@ impl RedisPath {
             return Err(Refusal::DeadlineBefore);
         }
         let as_conflict = |refusal| if self.is_contention(&refusal, &slots) { Ok(false) } else { Err(refusal) };
-        if keys.len() > 1 {
+        // `WATCH` must notice a key that came and went, and only a transaction gives a missing key a new revision.
+        let came_and_went = matches!(&writes[..], [(.., WriteOp::Delete)]) && keys[0].0.stored.is_none();
+        if keys.len() > 1 || came_and_went {
             let written = Vec::from_iter(writes.iter().map(|(_, key, _)| key.clone()));
             let results = match self.transact(conditions, writes, deadline).await {
                 Ok(Some(results)) => BTreeMap::from_iter(written.into_iter().zip(results)),

@@ -88,6 +88,7 @@ mod tests {
             expires: None,
             is_doubtful: false,
             is_eviction: false,
+            is_announced: false,
             earlier: Vec::new(),
         }
     }

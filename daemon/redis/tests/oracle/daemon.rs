@@ -10,9 +10,9 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use crate::pair::{Pair, assert_same, name_of};
+use crate::pair::{Pair, assert_same};
 use crate::redis::{Connection, REPLY_TIMEOUT, Redis};
-use crate::support::{Words, words};
+use crate::support::words;
 use crate::{PROTOCOLS, compare_generated, seeds};
 
 /// An evictable, a durable and a strong namespace.
@@ -103,33 +103,16 @@ fn compare_long_floats(cluster: &Cluster) {
     }
 }
 
-/// What to send before `command`, to avoid the documented differences in `WATCH`.
-fn preparation(command: &Words, is_strong: bool) -> Vec<Words> {
-    match name_of(command).as_str() {
-        // These are writes even if they change nothing, because another region may hold a different value.
-        "sadd" if !is_strong => vec![words("srem b x")],
-        "del" if !is_strong => vec![words("mset a 1 b 1")],
-        // A batch that creates a missing key and deletes it again writes nothing.
-        "watch" if is_strong => vec![words("setnx a 1"), words("setnx b 1")],
-        _ => Vec::new(),
-    }
-}
-
 #[test]
 fn pipelines_and_transactions_of_two_connections_get_the_same_replies() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start(5);
     let commands: Vec<_> = SESSION_COMMANDS.split(';').map(|line| words(line.trim())).collect();
     for (seed, database) in seeds().flat_map(|seed| DATABASES.map(|database| (seed, database))) {
         let (redis, protocol, mut random) = (Redis::start(), PROTOCOLS[seed as usize % 2], StdRng::seed_from_u64(seed));
         let mut clients = [(); 2].map(|()| (cluster.connect(database, protocol), redis.connect(protocol)));
         for step in 0..600 {
             let (ours, theirs) = &mut clients[random.random_range(0..2)];
-            let mut pipeline = Vec::new();
-            for _ in 0..random.random_range(1..6) {
-                let command = commands.choose(&mut random).expect("a command");
-                pipeline.extend(preparation(command, database == STRONG_DATABASE));
-                pipeline.push(command.clone());
-            }
+            let pipeline = Vec::from_iter((0..random.random_range(1..6)).map(|_| commands.choose(&mut random).expect("a command").clone()));
             let context = format!("seed {seed}, database {database}, step {step}:");
             assert_same(&context, &pipeline, ours.pipeline(&pipeline), &theirs.pipeline(&pipeline));
         }
@@ -163,7 +146,9 @@ fn a_watch_on_a_missing_key_fails_if_the_key_has_existed_since() {
         0 watch job; 1 set job 1; 0 get job; 1 del job; 0 multi; 0 incr done; 0 exec;
         0 watch job; 0 get job; 0 multi; 0 incr done; 0 exec;
         0 watch job; 1 mset job 1 done 7; 1 del job done; 0 multi; 0 set job 2; 0 exec;
-        0 watch job; 1 mget job done; 0 multi; 0 set job 3; 0 exec";
+        0 watch job; 1 mget job done; 0 multi; 0 set job 3; 0 exec;
+        0 del job; 0 watch job; 1 multi; 1 incr job; 1 del job; 1 exec; 0 multi; 0 incr done; 0 exec;
+        0 watch job; 1 del job; 1 del job; 0 multi; 0 incr done; 0 exec";
     let cluster = Cluster::start(3);
     for database in DATABASES {
         let redis = Redis::start();
