@@ -144,6 +144,20 @@ def test_keys_from_before_the_subscription_expire_on_time_although_their_deadlin
             assert time.monotonic() - began < 35, "they were left to the sweep"
 
 
+def test_deleted_keys_do_not_expire_when_they_are_cleaned_up(neighbours, key):
+    client = neighbours[0].client(DATA)
+    pipeline = client.pipeline(transaction=False)
+    for number in range(1500):
+        pipeline.sadd(f"{key}{number}", "a").delete(f"{key}{number}")
+    pipeline.execute()
+    with connect(neighbours[0].port) as subscriber:
+        subscriber.call("SUBSCRIBE", "__keyevent@1__:expired")
+        client.set(key, 1, ex=8)
+        while not (expired := subscriber.read()[2].decode()).startswith(key):
+            pass
+        assert expired == key
+
+
 def test_the_flags_are_kept_and_select_the_events(tmp_path):
     with single_daemon(tmp_path) as daemon, connect(daemon.port) as subscriber:
         client = daemon.client()

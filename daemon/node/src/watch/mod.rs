@@ -213,6 +213,8 @@ impl WatchService {
         let is_expired = |entry: &&Entry| {
             entry.kind == Kind::Value
                 && entry.record.state != State::Tombstone
+                // A deleted object has this deadline.
+                && entry.record.expires_at() != Some(WallMicros(0))
                 && !self.local.flushes.apply(&entry.ns, entry.record.clone()).is_visible(now, skew_ms)
                 && view.namespace(&entry.ns).is_some_and(|spec| view.reads_here(spec, slot))
         };
