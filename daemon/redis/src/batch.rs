@@ -311,7 +311,7 @@ impl<'a> Batch<'a> {
         self.notify(key, self.progress.command);
     }
 
-    fn notice_event(&mut self, key: &[u8], name: Option<&'static str>) {
+    pub(crate) fn notice_event(&mut self, key: &[u8], name: Option<&'static str>) {
         let BatchProgress { notice_level, notices, .. } = &mut self.progress;
         let is_repeated = name.is_none() && matches!(notices.last(), Some(Notice::Event { key: last, .. }) if last == key);
         if *notice_level >= NoticeLevel::Changes && !is_repeated {

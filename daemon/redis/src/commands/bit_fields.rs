@@ -123,14 +123,17 @@ pub(super) fn bitfield(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Resul
     let mut string = old.to_vec();
     string.resize(length.max(old.len()), 0);
     let mut replies = Vec::new();
-    let mut has_written = string.len() > old.len();
+    let has_grown = string.len() > old.len();
+    let mut has_written = false;
     for (field, action) in &operations {
         let before = field.read(&string);
-        replies.push(field.apply(*action, &mut string).map_or(Reply::Nil, Reply::Integer));
-        has_written |= field.read(&string) != before;
+        let result = field.apply(*action, &mut string);
+        replies.push(result.map_or(Reply::Nil, Reply::Integer));
+        has_written |= *action != Action::Get && result.is_some() && (has_grown || field.read(&string) != before);
     }
-    if has_written {
-        put_keeping_expiry(batch, arguments[1], string.into(), "setbit")?;
+    // As in Redis, writes that all overflow still lengthen the string, without an event.
+    if has_written || has_grown {
+        put_keeping_expiry(batch, arguments[1], string.into(), has_written.then_some("setbit"))?;
     }
     Ok(Reply::Array(replies))
 }

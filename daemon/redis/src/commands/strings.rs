@@ -30,10 +30,10 @@ fn put(batch: &mut Batch<'_>, key: &[u8], value: Bytes, expires_at_ms: Option<i6
     Ok(())
 }
 
-pub(super) fn put_keeping_expiry(batch: &mut Batch<'_>, key: &[u8], value: Bytes, event: &'static str) -> Result<()> {
+pub(super) fn put_keeping_expiry(batch: &mut Batch<'_>, key: &[u8], value: Bytes, event: Option<&'static str>) -> Result<()> {
     let expires_at_ms = batch.get(key)?.and_then(|entry| entry.expires_at_ms);
     batch.write(key, Effect::Replace(Entry { value: Value::String(value), expires_at_ms }))?;
-    batch.notify(key, event);
+    batch.notice_event(key, event);
     Ok(())
 }
 
@@ -73,7 +73,7 @@ pub(super) fn set(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Rep
         return Ok(old.unwrap_or(Reply::Nil));
     }
     if keep_expiry {
-        put_keeping_expiry(batch, key, owned(value), "set")?;
+        put_keeping_expiry(batch, key, owned(value), Some("set"))?;
     } else {
         put(batch, key, owned(value), expires_at_ms)?;
     }
@@ -159,7 +159,7 @@ fn overwrite(batch: &mut Batch<'_>, key: &[u8], offset: usize, part: &[u8]) -> R
     let mut value = vec![0; length];
     value[..old.len()].copy_from_slice(&old);
     value[offset..offset + part.len()].copy_from_slice(part);
-    put_keeping_expiry(batch, key, value.into(), batch.progress.command).map(|()| Reply::count(length))
+    put_keeping_expiry(batch, key, value.into(), Some(batch.progress.command)).map(|()| Reply::count(length))
 }
 
 pub(super) fn getrange(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
