@@ -1,4 +1,4 @@
-//! Many Redis clients on one durable or strong key.
+//! Many Redis clients on the same durable or strong keys.
 
 use std::time::Duration;
 
@@ -7,6 +7,7 @@ use isochrone_node::NodeOptions;
 use tests::redis::{Connection, DATA, Reply, STRONG};
 use tests::run::Plan;
 use tests::scenario::{Scenario, pause, play};
+use tests::shared::lock;
 use tokio::time::Instant;
 
 use super::redis_scenarios::{DAEMONS, FAR, plan, set_partition};
@@ -155,5 +156,43 @@ fn r7_writers_that_queue_without_a_quorum_fail_in_time_and_apply_nothing() {
         set_partition(&s, false);
         pause(10_000).await;
         assert_eq!(send(&s, FAR[0], STRONG, "INCR counter").await.number(), Some(1));
+    });
+}
+
+/// Runs scripts in one region for three seconds, which find the same keys in opposite orders. Returns the time of the slowest.
+async fn run_colliding_scripts(s: &Scenario) -> Duration {
+    let client = |number: usize| {
+        let range = if number.is_multiple_of(2) { "1, 12" } else { "12, 1, -1" };
+        let command = format!("EVAL \"for n = {range} do redis.call('incr', 'key' .. n) end\" 0");
+        s.at(FAR[number / 2 % 2], async move |node, _| {
+            let until = Instant::now() + Duration::from_secs(3);
+            let mut connection = Connection::open(&node);
+            let mut slowest = Duration::ZERO;
+            while Instant::now() < until {
+                let started = Instant::now();
+                connection.send(DATA, &command).await;
+                slowest = slowest.max(started.elapsed());
+            }
+            slowest
+        })
+    };
+    join_all((0..4).map(client)).await.into_iter().max().expect("a client")
+}
+
+#[test]
+fn c6_a_lock_request_that_was_abandoned_blocks_no_later_batch() {
+    play(&plan(None), async |s| {
+        s.settle(DAEMONS).await;
+        for [silent, neighbour] in [FAR, [FAR[1], FAR[0]]] {
+            pause(12_000).await;
+            let go_silent = async {
+                pause(500).await;
+                lock(&s.world.net).cut(silent, neighbour, true);
+                pause(1_500).await;
+                lock(&s.world.net).heal();
+            };
+            let (slowest, ()) = tokio::join!(run_colliding_scripts(&s), go_silent);
+            assert!(slowest < Duration::from_secs(5), "a script took {slowest:?}");
+        }
     });
 }

@@ -1,7 +1,8 @@
 //! Two-phase locking for a batch whose keys have several homes (C6).
 //!
 //! The client's daemon locks the keys' slots home by home, in the order of node ids, so batches cannot deadlock. Each home releases its
-//! locks when it commits its part, when the batch's deadline passes, or when the client's daemon becomes unreachable.
+//! locks when it commits its part, when the batch's deadline passes, or when the client's daemon becomes unreachable. A batch gets no
+//! further locks there afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -26,6 +27,8 @@ const REQUEST_KEY_BYTES_MAX: usize = 512 << 10;
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A batch keeps no more records than this from being evicted.
 const PINNED_BYTES_MAX: usize = 16 << 20;
+/// At least this many recent releases are remembered, and at most twice as many.
+const RELEASES_MAX: usize = 16_384;
 
 /// What a home holds for one batch.
 pub(super) struct LockedKeys {
@@ -46,16 +49,52 @@ impl LockedKeys {
     }
 }
 
-/// The locks that a home has granted, by the daemon that holds them and its number for them.
+/// The daemon that holds locks, and its number for them.
+type GrantId = (NodeId, u64);
+
+#[derive(Default)]
+struct Grants {
+    held: BTreeMap<GrantId, LockedKeys>,
+    /// The newer and the older releases. A request that was abandoned can complete after its release, and a holder that was unreachable
+    /// does not know of it.
+    released: [BTreeSet<GrantId>; 2],
+}
+
+impl Grants {
+    fn release(&mut self, id: GrantId) {
+        self.held.remove(&id);
+        if self.released[0].len() >= RELEASES_MAX {
+            self.released[1] = std::mem::take(&mut self.released[0]);
+        }
+        self.released[0].insert(id);
+    }
+}
+
+/// The locks that a home has granted.
 #[derive(Default)]
 pub(super) struct GrantedLocks {
-    granted: Mutex<BTreeMap<(NodeId, u64), LockedKeys>>,
+    grants: Mutex<Grants>,
     added: Notify,
 }
 
 impl GrantedLocks {
     pub(super) fn take(&self, holder: NodeId, locks: u64) -> Option<LockedKeys> {
-        lock(&self.granted).remove(&(holder, locks))
+        lock(&self.grants).held.remove(&(holder, locks))
+    }
+
+    pub(super) fn release(&self, holder: NodeId, locks: u64) {
+        lock(&self.grants).release((holder, locks));
+    }
+
+    /// Drops the locks and returns `false` if they have been released.
+    fn insert(&self, id: GrantId, locked: LockedKeys) -> bool {
+        let mut grants = lock(&self.grants);
+        if grants.released.iter().any(|released| released.contains(&id)) {
+            return false;
+        }
+        grants.held.insert(id, locked);
+        self.added.notify_one();
+        true
     }
 }
 
@@ -187,9 +226,7 @@ impl RedisPath {
             return if self.local.home.phase().is_away() { LockOutcome::Away } else { LockOutcome::Busy };
         }
         let records = if request.wants_records { self.pin_records(spec, request.keys, is_for_delete, &mut locked) } else { Vec::new() };
-        lock(&self.state.granted.granted).insert((holder, request.locks), locked);
-        self.state.granted.added.notify_one();
-        LockOutcome::Locked(records)
+        if self.state.granted.insert((holder, request.locks), locked) { LockOutcome::Locked(records) } else { LockOutcome::Busy }
     }
 
     /// Returns the first records, as far as they fit in a response. The holder reads the others one by one.
@@ -225,13 +262,18 @@ impl RedisPath {
 
     /// Releases the locks of batches that have timed out or whose daemon is gone. Runs forever.
     pub(crate) async fn expire_home_locks(self: Arc<Self>) {
-        let GrantedLocks { granted, added } = &self.state.granted;
+        let GrantedLocks { grants, added } = &self.state.granted;
         loop {
-            if lock(granted).is_empty() {
+            if lock(grants).held.is_empty() {
                 added.notified().await;
             }
             sleep(EXPIRY_INTERVAL).await;
-            lock(granted).retain(|(holder, _), locked| Instant::now() < locked.until && self.local.is_reachable(*holder));
+            let mut grants = lock(grants);
+            let is_over =
+                |(holder, _): &GrantId, locked: &mut LockedKeys| Instant::now() >= locked.until || !self.local.is_reachable(*holder);
+            for (id, _) in Vec::from_iter(grants.held.extract_if(.., is_over)) {
+                grants.release(id);
+            }
         }
     }
 }

@@ -154,12 +154,19 @@ impl<'a> Execution<'a> {
     /// Homes lock slots by the names of keys, so it makes up a name for each.
     fn add_all_slots(&self, plan: &mut LoadPlan<'a>) -> Result<(), Interruption> {
         let database = self.keys.router.database;
-        let mut slots = BTreeSet::new();
-        for key in (0..32 * u32::from(SLOTS)).filter_map(|number| Key::from_slice(&number.to_be_bytes()).ok()) {
-            let is_eventual = *database.namespace_of(key.as_bytes()) == database.namespace;
-            if !is_eventual || !slots.insert(ClusterView::slot(&database.namespace, key.as_bytes())) || self.shape.keys.contains(&key) {
-                continue;
+        let mut names = vec![None; SLOTS.into()];
+        let mut unnamed = names.len();
+        for name in (0..32 * u32::from(SLOTS)).map(u32::to_be_bytes) {
+            let of_slot = &mut names[ClusterView::slot(&database.namespace, &name).index()];
+            if of_slot.is_none() && *database.namespace_of(&name) == database.namespace {
+                *of_slot = Key::from_slice(&name).ok();
+                unnamed -= 1;
             }
+            if unnamed == 0 {
+                break;
+            }
+        }
+        for key in names.into_iter().flatten().filter(|key| !self.shape.keys.contains(key)) {
             let place = self.keys.router.locate(key.as_bytes())?.2;
             if place == KeyPlace::Local || matches!(place, KeyPlace::Remote(home) if self.locks_at(home)) {
                 self.add_to_plan(plan, key.clone())?;

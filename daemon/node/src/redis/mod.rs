@@ -270,7 +270,7 @@ impl RedisPath {
                 wire::encode(&self.run_forwarded(from, batch, options, deadline).await)
             }
             RedisRequest::Unlock(locks) => {
-                self.state.granted.take(from, locks);
+                self.state.granted.release(from, locks);
                 Bytes::new()
             }
             RedisRequest::Written { slots, home, clock } => {
