@@ -369,6 +369,8 @@ pub enum Mutation {
     KeepOutdatedParts,
     /// R13: a message is delivered as soon as it arrives.
     MessageBeforeWrites,
+    /// Q20: proposals and transactions are forwarded to a peer that has announced its stop.
+    ForwardToStoppingPeer,
 }
 
 impl Mutation {

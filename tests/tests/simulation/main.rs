@@ -15,6 +15,7 @@ mod lifecycle;
 mod membership;
 mod namespaces;
 mod new_cluster;
+mod planned_stops;
 mod proxies;
 mod redis_contention;
 mod redis_messages;

@@ -10,6 +10,17 @@ pub(crate) const HAND_OVER_POLL: Duration = Duration::from_millis(10);
 /// After this long, an HTTP read gets the local state with its age.
 const READ_WAIT_MAX: Duration = Duration::from_secs(3);
 
+/// Returns whether the condition held by the deadline.
+pub(crate) async fn poll_until(deadline: Instant, mut condition: impl FnMut() -> bool) -> bool {
+    while !condition() {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        sleep(HAND_OVER_POLL).await;
+    }
+    true
+}
+
 /// The phases in the order of a run. Only `Paused` and `Serving` alternate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum HomePhase {

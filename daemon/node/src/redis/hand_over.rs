@@ -1,7 +1,7 @@
 //! Moves a region's commands between a home and the replicas that stand in for it, so that no client sees an older state (C3).
 //!
 //! ```text
-//!   stop    pause ──> the other replicas catch up ──> Leave: the peers finish their batches, and go elsewhere
+//!   stop    pause ──> the other replicas catch up ──> Leave: the peers finish their batches and strong writes (Q20), and go elsewhere
 //!   start   catch up ──> pause ──> Return: the neighbours finish their batches elsewhere ──> catch up again ──> serve
 //! ```
 //!
@@ -19,9 +19,9 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use super::RedisPath;
 use super::messages::{HandOverStep, RedisRequest};
-use crate::cluster::home_state::{HAND_OVER_POLL, HomePhase};
+use super::{BATCH_TIMEOUT, RedisPath};
+use crate::cluster::home_state::{HomePhase, poll_until};
 use crate::options::Mutation;
 use crate::wire;
 
@@ -102,17 +102,6 @@ impl AwayHomes {
     }
 }
 
-/// Returns whether the condition held by the deadline.
-pub(super) async fn poll_until(deadline: Instant, mut condition: impl FnMut() -> bool) -> bool {
-    while !condition() {
-        if Instant::now() >= deadline {
-            return false;
-        }
-        sleep(HAND_OVER_POLL).await;
-    }
-    true
-}
-
 impl RedisPath {
     pub(super) fn hands_over(&self) -> bool {
         self.local.has_cache_rule(Mutation::NoHandOver)
@@ -182,7 +171,8 @@ impl RedisPath {
             self.call_all::<bool>(self.connected_peers(), HandOverStep::CatchUp, Instant::now() + STEP_TIMEOUT).await;
         }
         self.local.home.enter(HomePhase::HandedOver);
-        self.call_all::<()>(self.connected_peers(), HandOverStep::Leave, Instant::now() + STEP_TIMEOUT).await;
+        // No command waits for this step, so the operations in flight get all their time.
+        self.call_all::<()>(self.connected_peers(), HandOverStep::Leave, Instant::now() + BATCH_TIMEOUT).await;
     }
 
     /// Waits for the batches that chose this daemon before its slots moved away. Call this before a leaving daemon rejects writes, or a
@@ -257,7 +247,10 @@ impl RedisPath {
         match step {
             HandOverStep::Clock => wire::encode(&self.local.stamps.last()),
             HandOverStep::CatchUp => wire::encode(&self.catch_up(self.connected_peers(), deadline).await),
-            HandOverStep::Leave => wire::encode(&self.state.away.switch(from, true, deadline).await),
+            HandOverStep::Leave => {
+                tokio::join!(biased; self.state.away.switch(from, true, deadline), self.strong_path.strong.drain_forwards(from, deadline));
+                wire::encode(&())
+            }
             HandOverStep::Return => {
                 self.state.away.switch(from, false, deadline).await;
                 let mut forwarded = lock(&self.state.forwarded).clone();

@@ -13,9 +13,9 @@ use isochrone_config::Mode;
 use isochrone_ident::{CACHE, Hlc, NodeId, Slot, lock};
 use tokio::time::{Instant, timeout};
 
-use super::hand_over::poll_until;
 use super::messages::{Arrival, EarlierWrites, RedisRequest};
 use super::{REACHABILITY_POLL, RedisPath};
+use crate::cluster::home_state::poll_until;
 use crate::cluster::view::ClusterView;
 
 /// How long a sender waits for its neighbours to name their writes.

@@ -128,9 +128,11 @@ pub(super) enum HandOverStep {
     Clock,
     /// The receiver responds once it has the writes that the members it can reach have made so far.
     CatchUp,
-    /// The sender is no home any more. The receiver responds once its batches in flight have finished.
+    /// The sender is about to stop. The receiver responds once its batches in flight, and the strong writes that it forwarded to the
+    /// sender, have finished.
     Leave,
-    /// The same, if the sender is a home again. The response lists the daemons to which the receiver has recently forwarded writes.
+    /// The sender is a home again. The receiver responds once its batches in flight have finished.
+    /// The response lists the daemons to which the receiver has recently forwarded writes.
     Return,
     /// The sender has used another replica in place of the receiver. The response says whether it may stop without waiting for `Return`.
     Recall,

@@ -21,6 +21,7 @@ use super::local::LoadedKey;
 use super::{BATCH_TIMEOUT, RedisPath, records};
 use crate::cluster::format::REDIS_LISTS;
 use crate::strong::journal::WriteSteps;
+use crate::strong::values::StrongWriteOptions;
 
 /// The most strong keys in one batch.
 const KEYS_MAX: usize = 256;
@@ -221,7 +222,8 @@ impl RedisPath {
             session: None,
             deadline,
         };
-        Box::pin(self.strong_path.write_strong_from(command, Some(TTL_ORIGIN), &steps)).await.map(|written| written.version)
+        let options = StrongWriteOptions { ttl_origin: Some(TTL_ORIGIN), steps: &steps, retries_unknown: true };
+        Box::pin(self.strong_path.write_strong_with(command, options)).await.map(|written| written.version)
     }
 
     async fn transact(

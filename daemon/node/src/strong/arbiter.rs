@@ -101,13 +101,13 @@ impl StrongPath {
         let configuration = self.strong.configuration(slot_of(ns, b""))?;
         let (view, matrix) = (self.local.view.load(), self.local.mesh.round_trips());
         let cost = |node: NodeId| {
-            self.strong.round_trip_micros(node)?;
             let region = &view.members.get(&node)?.region;
             let ways =
                 view.members.values().filter(|member| member.region != *region).filter_map(|member| matrix.get(&member.region, region));
             Some((micros(ways.sum()) / view.members.len() as u64 + 2 * self.majority_micros_of(&configuration, node)?, node))
         };
-        let costs: Vec<(u64, NodeId)> = configuration.members().filter_map(|member| cost(member.node)).collect();
+        let candidates = configuration.members().map(|member| member.node).filter(|node| self.strong.can_forward_to(*node));
+        let costs: Vec<(u64, NodeId)> = candidates.filter_map(cost).collect();
         let best = costs.iter().min()?.0;
         let good = costs.into_iter().filter(|(cost, _)| *cost <= best + best / 16 + EQUAL_MICROS).map(|(_, node)| node);
         good.max_by_key(|node| xxh3_64_with_seed(ns.as_str().as_bytes(), node.0 as u64))
@@ -115,6 +115,7 @@ impl StrongPath {
 
     /// Sends a transaction to the arbiter. Without a response, the error says whether the arbiter may have run it.
     async fn call_arbiter(&self, arbiter: NodeId, request: &TransactionRequest, until: Instant) -> Result<ArbiterResponse, bool> {
+        let _ticket = self.strong.forward_ticket(arbiter).ok_or(false)?;
         let (body, deadline) = (wire::encode(request), until.saturating_duration_since(Instant::now()));
         let call = Call { service: wire::ARBITER, class: Traffic::Foreground, deadline, body, retries: false };
         let mut changed = self.local.mesh.changed();

@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::QuorumEngine;
+use super::forward_targets::ForwardTicket;
 use super::in_flight::Waiter;
 use super::links::{BULK_BYTES, LinkMessage, QuorumLink};
 use super::operate::{FinishedOperation, ProposalOutcome, StrongRequest};
@@ -30,6 +31,8 @@ const GRACE: Duration = Duration::from_millis(60);
 /// that.
 const PROBE_DELAY: Duration = Duration::from_millis(25);
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+/// The time allowed for the result of a forwarded proposal, in addition to the round trip.
+const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
 
 /// The message that forwards a proposal.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -40,7 +43,7 @@ pub(crate) struct ForwardedProposal {
     key: KeyName,
     /// The proposal.
     wish: Proposal,
-    /// How long the sender waits, in milliseconds.
+    /// How long the receiver may run it, in milliseconds.
     patience_ms: u64,
 }
 
@@ -120,6 +123,7 @@ pub(super) struct PendingForward {
     link: Arc<QuorumLink>,
     number: u64,
     back: oneshot::Receiver<ForwardedResult>,
+    _ticket: ForwardTicket,
 }
 
 impl PendingForward {
@@ -132,10 +136,10 @@ impl PendingForward {
     }
 
     /// Sends the proposal. Returns `None` if it cannot be queued.
-    fn new(link: Arc<QuorumLink>, number: u64, message: &[u8]) -> Option<Self> {
+    fn new(link: Arc<QuorumLink>, number: u64, message: &[u8], ticket: ForwardTicket) -> Option<Self> {
         let (sender, back) = oneshot::channel();
         lock(&link.pending_forwards.waiting).insert(number, sender);
-        let pending = Self { link, number, back };
+        let pending = Self { link, number, back, _ticket: ticket };
         pending.link.outbox.push(message).then_some(pending)
     }
 }
@@ -179,7 +183,7 @@ impl StrongPath {
         match back {
             Some(ForwardedResult { result: Ok(outcome), course, habit, .. }) => {
                 habit.into_iter().for_each(|habit| self.strong.record_write_pattern(key, habit));
-                ForwardOutcome::Ended(FinishedOperation { result: Ok(outcome), course, by: Some(to), estimate_micros: None })
+                ForwardOutcome::Ended(FinishedOperation::new(Ok(outcome), course, Some(to)))
             }
             Some(ForwardedResult { result: Err(Failure::NothingHappened(_)), .. }) => {
                 self.count_returned(ForwardOutcome::Returned(proposal))
@@ -271,12 +275,16 @@ impl QuorumEngine {
 
     /// Sends a proposal to another daemon. Returns `None` if it could not be sent, in which case nothing has happened.
     fn send_proposal(&self, to: NodeId, key: &KeyName, proposal: &Proposal, until: Instant) -> Option<PendingForward> {
+        let ticket = self.forward_ticket(to)?;
         let number = self.last_operation.fetch_add(1, Ordering::Relaxed);
-        let timeout = until.saturating_duration_since(Instant::now());
+        // The peer gives up early enough for its response to arrive. Without one, no later rejection would be certain (Q10).
+        let round_trip = Duration::from_micros(self.round_trip_micros(to).unwrap_or(0));
+        let remaining = until.saturating_duration_since(Instant::now());
+        let timeout = remaining.saturating_sub(round_trip + RESPONSE_MARGIN).max(remaining / 2);
         let patience_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         let message = LinkMessage::<(), _>::Wish(ForwardedProposal { number, key: key.clone(), wish: proposal.clone(), patience_ms });
         let pending = wire::with_encoded(&message, |message| {
-            self.link_for(to, message.len() > BULK_BYTES).and_then(|link| PendingForward::new(link, number, message))
+            self.link_for(to, message.len() > BULK_BYTES).and_then(|link| PendingForward::new(link, number, message, ticket))
         });
         self.meters.sent(pending.is_some());
         pending
@@ -292,7 +300,7 @@ mod tests {
     }
 
     fn pending(link: &Arc<QuorumLink>, number: u64) -> Option<PendingForward> {
-        PendingForward::new(Arc::clone(link), number, b"a proposal")
+        PendingForward::new(Arc::clone(link), number, b"a proposal", ForwardTicket::default())
     }
 
     fn back(number: u64) -> ForwardedResult {

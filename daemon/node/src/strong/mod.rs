@@ -22,6 +22,7 @@ mod arbiter;
 mod backup_pause;
 mod configurations;
 mod fences;
+mod forward_targets;
 mod forwarding;
 pub(crate) mod gc;
 mod hints;
@@ -52,7 +53,7 @@ mod timeouts;
 mod timers;
 mod transactions;
 mod turns;
-mod values;
+pub(crate) mod values;
 mod write_patterns;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -138,6 +139,7 @@ pub(crate) struct QuorumEngine {
     configurations: ArcSwap<SlotConfigurations>,
     links: Mutex<BTreeMap<NodeId, QuorumLinks>>,
     in_flight: OperationsInFlight,
+    forward_targets: forward_targets::ForwardTargets,
     /// The response channels of movers and collectors, by round.
     response_channels: Mutex<BTreeMap<RoundId, mpsc::UnboundedSender<Answer>>>,
     parked: Mutex<VecDeque<ParkedRequest>>,
@@ -209,6 +211,7 @@ impl QuorumEngine {
             configurations: ArcSwap::default(),
             links: Mutex::default(),
             in_flight: OperationsInFlight::default(),
+            forward_targets: forward_targets::ForwardTargets::default(),
             response_channels: Mutex::default(),
             parked: Mutex::default(),
             pause: backup_pause::AcceptorPause::default(),

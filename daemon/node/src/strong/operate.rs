@@ -44,6 +44,14 @@ pub(crate) struct FinishedOperation {
     pub(crate) by: Option<NodeId>,
     /// The estimated latency of the chosen route, in microseconds.
     pub(crate) estimate_micros: Option<u64>,
+    /// Whether the outcome is unknown, and a daemon that has not responded may still be running the proposal.
+    pub(crate) may_run_elsewhere: bool,
+}
+
+impl FinishedOperation {
+    pub(super) const fn new(result: Result<Outcome, Failure>, course: OperationStats, by: Option<NodeId>) -> Self {
+        Self { result, course, by, estimate_micros: None, may_run_elsewhere: false }
+    }
 }
 
 /// An RPC to another daemon's strong path.
@@ -145,20 +153,21 @@ fn hide_uncertain_rejection(result: Result<Outcome, Failure>, is_lost: bool, exp
 /// Like [`hide_uncertain_rejection`], but resolves an unknown outcome by waiting until the deadline for the other daemon's result. That
 /// daemon may only have been slow.
 async fn resolve_outcome(
-    result: Result<Outcome, Failure>,
+    finished: FinishedOperation,
     lost: Option<PendingForward>,
     expect: &Expect,
     deadline: Instant,
-) -> Result<Outcome, Failure> {
-    let Some(pending) = lost else { return result };
-    let certain = hide_uncertain_rejection(result.clone(), true, expect);
+) -> FinishedOperation {
+    let Some(pending) = lost else { return finished };
+    let certain = hide_uncertain_rejection(finished.result.clone(), true, expect);
     if certain.is_ok() {
-        return certain;
+        return finished;
     }
     match pending.result(deadline).await {
-        Some(applied @ Ok(Outcome::Written(Verdict::Applied { .. }))) => applied,
-        Some(Ok(_) | Err(Failure::NothingHappened(_))) => result,
-        Some(Err(Failure::OutcomeUnknown)) | None => certain,
+        Some(applied @ Ok(Outcome::Written(Verdict::Applied { .. }))) => FinishedOperation { result: applied, ..finished },
+        Some(Ok(_) | Err(Failure::NothingHappened(_))) => finished,
+        Some(Err(Failure::OutcomeUnknown)) => FinishedOperation { result: certain, ..finished },
+        None => FinishedOperation { result: certain, may_run_elsewhere: true, ..finished },
     }
 }
 
@@ -222,12 +231,7 @@ impl StrongPath {
                     if course.was_disturbed() {
                         self.strong.record_write_pattern(&key, WritePattern::Shared);
                     }
-                    return FinishedOperation {
-                        result: resolve_outcome(result, lost, &expect, deadline).await,
-                        course,
-                        by: None,
-                        estimate_micros: None,
-                    };
+                    return resolve_outcome(FinishedOperation::new(result, course, None), lost, &expect, deadline).await;
                 }
                 ProposalOutcome::Forward { to, proposal: left } => {
                     self.strong.record_write_pattern(&key, WritePattern::Shared);
@@ -238,12 +242,7 @@ impl StrongPath {
                         continue;
                     }
                     match self.forward_proposal(owner, &key, left, deadline).await {
-                        ForwardOutcome::Ended(finished) => {
-                            return FinishedOperation {
-                                result: resolve_outcome(finished.result, lost, &expect, deadline).await,
-                                ..finished
-                            };
-                        }
+                        ForwardOutcome::Ended(finished) => return resolve_outcome(finished, lost, &expect, deadline).await,
                         ForwardOutcome::Returned(back) => proposal = back,
                         ForwardOutcome::Lost(back, pending) => (proposal, lost) = (back, Some(pending)),
                     }

@@ -84,11 +84,11 @@ impl QuorumEngine {
     /// The slot's owner.
     pub(crate) fn owner(&self, configuration: &Configuration) -> NodeId {
         let known = lock(&self.owners.state).known.get(&configuration.slot).map(|(_, node)| *node);
-        if let Some(owner) = known.filter(|&owner| self.round_trip_micros(owner).is_some()) {
+        if let Some(owner) = known.filter(|&owner| self.can_forward_to(owner)) {
             return owner;
         }
         let replicas = configuration.current.iter().map(|replica| replica.member.node);
-        let first = replicas.clone().find(|&node| self.round_trip_micros(node).is_some());
+        let first = replicas.clone().find(|&node| self.can_forward_to(node));
         first.or_else(|| replicas.clone().next()).unwrap_or(self.me.node)
     }
 

@@ -26,6 +26,18 @@ use crate::strong::path::StrongPath;
 
 /// The retry window of a request without an idempotency key is its deadline plus this. It also applies where the request is forwarded.
 pub(super) const ANONYMOUS_MARGIN: Duration = Duration::from_secs(6);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// What a write can ask for beyond its [`WriteCommand`].
+#[derive(Clone, Copy, Default)]
+pub(crate) struct StrongWriteOptions<'a> {
+    /// The TTL counts from here instead of from now.
+    pub(crate) ttl_origin: Option<WallMicros>,
+    /// Watchers get these values before the write's.
+    pub(crate) steps: &'a [Option<Bytes>],
+    /// Whether an unknown outcome is retried until the command's deadline, for a client that has no idempotency key to do that with.
+    pub(crate) retries_unknown: bool,
+}
 
 /// The `ETag` of a revision.
 pub(super) const fn version_of(revision: Revision) -> Version {
@@ -108,23 +120,17 @@ impl StrongPath {
 
     /// Writes a key in a strong namespace.
     pub(crate) async fn write_strong(&self, command: WriteCommand) -> Result<Written, Refusal> {
-        self.write_strong_from(command, None, &[]).await
+        self.write_strong_with(command, StrongWriteOptions::default()).await
     }
 
-    /// The same, with a TTL that counts from `ttl_origin` instead of from now. Watchers get `steps` before the write.
-    pub(crate) async fn write_strong_from(
-        &self,
-        command: WriteCommand,
-        ttl_origin: Option<WallMicros>,
-        steps: &[Option<Bytes>],
-    ) -> Result<Written, Refusal> {
+    pub(crate) async fn write_strong_with(&self, command: WriteCommand, options: StrongWriteOptions<'_>) -> Result<Written, Refusal> {
         self.check_strong_write()?;
         if matches!(command.op, WriteOp::Put { .. }) {
             self.check_strong_room()?;
         }
         let mut shown = self.check_fence(command.preconditions.fence.clone(), command.idempotency_key.is_some(), command.deadline).await?;
         loop {
-            match (self.write_register(&command, shown.as_ref(), ttl_origin, steps).await, shown) {
+            match (self.write_register(&command, shown.as_ref(), options).await, shown) {
                 (Err(refusal), Some(fence)) => shown = Some(Box::pin(self.lift_fence(fence, refusal, command.deadline)).await?),
                 (result, _) => return result,
             }
@@ -135,9 +141,9 @@ impl StrongPath {
         &self,
         command: &WriteCommand,
         shown: Option<&CheckedFence>,
-        ttl_origin: Option<WallMicros>,
-        steps: &[Option<Bytes>],
+        options: StrongWriteOptions<'_>,
     ) -> Result<Written, Refusal> {
+        let StrongWriteOptions { ttl_origin, steps, retries_unknown } = options;
         let mut session = self.sessions.session_of(command.session.as_ref().map(isochrone_command::SessionToken::as_str))?;
         let (began, since) = (Instant::now(), self.local.now());
         let key = KeyName { namespace: command.ns.clone(), key: command.key.clone() };
@@ -149,7 +155,11 @@ impl StrongPath {
         }
         let (written, is_repeat, until) = (value_of(&change.act), command.idempotency_key.is_some(), change.id.until);
         let proposal = Proposal { is_repeat, ..Proposal::from(ProposalKind::Change(change)) };
-        let finished = self.operate_clearing_intents(key.clone(), proposal, deadline).await;
+        let mut finished = self.operate_clearing_intents(key.clone(), &proposal, deadline).await;
+        if retries_unknown && finished.result == Err(Failure::OutcomeUnknown) {
+            let window_end = command.deadline.min(deadline + ANONYMOUS_MARGIN);
+            finished = Box::pin(self.retry_unknown(&key, proposal, finished, window_end)).await;
+        }
         self.strong.meters.ended(&finished, began.elapsed());
         let path = self.path(&finished, began);
         let ruling = match finished.result.map_err(|failure| refusal_of_failure(failure, &path))? {
@@ -175,6 +185,23 @@ impl StrongPath {
         Ok(Written { version: version_of(revision), created: Some(effect == Some(Effect::Created)), receipt, repeated: false })
     }
 
+    /// Repeats a write under its request id until its outcome is known (Q10). Contenders in several regions can make an attempt time out
+    /// before they have all met at the owner (Q13).
+    async fn retry_unknown(&self, key: &KeyName, proposal: Proposal, mut finished: FinishedOperation, until: Instant) -> FinishedOperation {
+        let slot = isochrone_placement::slot_of(&key.namespace, key.key.as_bytes());
+        let retry = Proposal { handed_over: false, ..proposal.lost() };
+        while finished.result == Err(Failure::OutcomeUnknown) && !finished.may_run_elsewhere {
+            let has_time = self.strong.quorum_timeout(slot).is_some_and(|needed| Instant::now() + needed <= until);
+            if !has_time || self.check_strong_write().is_err() {
+                break;
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+            let deadline = until.min(Instant::now() + self.strong.deadline_for(key, retry.bytes()));
+            finished = self.operate_clearing_intents(key.clone(), &retry, deadline).await;
+        }
+        finished
+    }
+
     /// Tries once to delete a key if it still has that revision. Resolves a transaction's intent on the key first.
     pub(crate) async fn delete_revision(&self, key: KeyName, revision: Revision) {
         // The intent of a key without a value would not block the delete, whose precondition fails either way.
@@ -185,14 +212,14 @@ impl StrongPath {
             let _ = self.clear_intents(&key, intent.attempts(), self.age(), Instant::now() + self.strong.deadline()).await;
         }
         let change = Change { id: self.strong.internal_request_id(), expect: Expect::Revision(revision), fence: None, act: Act::Delete };
-        self.operate_clearing_intents(key, Proposal::from(ProposalKind::Change(change)), Instant::now() + self.strong.deadline()).await;
+        self.operate_clearing_intents(key, &Proposal::from(ProposalKind::Change(change)), Instant::now() + self.strong.deadline()).await;
     }
 
     /// Runs a write, and clears any transaction intents that block it (T2b).
     ///
     /// If intents remain at the deadline, nothing has happened: every attempt was rejected, and the rejection superseded any accept left by
     /// an earlier attempt.
-    async fn operate_clearing_intents(&self, key: KeyName, proposal: Proposal, deadline: Instant) -> FinishedOperation {
+    async fn operate_clearing_intents(&self, key: KeyName, proposal: &Proposal, deadline: Instant) -> FinishedOperation {
         let age = self.age();
         loop {
             let finished = self.operate(key.clone(), proposal.clone(), deadline).await;
