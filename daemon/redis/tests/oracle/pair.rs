@@ -126,8 +126,12 @@ fn normalize(command: &Words, frame: &mut Frame) {
         _ => {}
     }
     // A Lua number that is out of range saturates here. In Redis, the result depends on the processor.
-    if command[0] == b"eval" && frame.1 == i64::MAX.to_string().as_bytes() && frame.0 == b':' {
-        frame.1 = i64::MIN.to_string().into_bytes();
+    if command[0] == b"eval" {
+        frame.for_each(&|item| {
+            if item.0 == b':' && item.1 == i64::MAX.to_string().as_bytes() {
+                item.1 = i64::MIN.to_string().into_bytes();
+            }
+        });
     }
     // Redis appends the script's line number to an error, and this crate does not.
     if frame.0 == b'-' {
