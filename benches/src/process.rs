@@ -226,12 +226,12 @@ pub fn send(pid: u32, signal: &str) {
     let _ = Command::new("/bin/sh").arg("-c").arg(format!("kill -{signal} {pid}")).stderr(Stdio::null()).status();
 }
 
-/// Whether a process is still running. A zombie is not.
+/// Whether any thread of a process is left. A process is a zombie once its main thread has exited, but its sockets close with the last one.
 #[must_use]
 pub fn is_running(pid: u32) -> bool {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // The state follows the name in parentheses, which may have any characters: proc_pid_stat(5).
-    stat.rsplit_once(')').is_some_and(|(_, rest)| !matches!(rest.trim_start().chars().next(), None | Some('Z' | 'X')))
+    let Ok(status) = fs::read_to_string(format!("/proc/{pid}/status")) else { return false };
+    let has_exited = status.contains("\nState:\tZ") || status.contains("\nState:\tX");
+    !has_exited || !status.contains("\nThreads:\t1\n")
 }
 
 /// Waits until a process has exited or `deadline` has passed. Returns whether it exited.

@@ -6,13 +6,15 @@ mod renewal;
 mod survey;
 
 use std::fs;
-use std::io::{BufRead, BufReader, Read};
+use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use isochrone_test_origin::until_within;
 use serde_json::Value;
+
+use crate::is_alive;
 
 /// A generous timeout for a busy machine. The benchmarks measure how long things should take.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -86,13 +88,6 @@ impl Drop for Dev {
         let pids = self.pids();
         until_within("the daemons are gone", TIMEOUT, || pids.iter().all(|&pid| !is_alive(pid)));
     }
-}
-
-/// A zombie process counts as gone.
-fn is_alive(pid: u64) -> bool {
-    let mut stat = String::new();
-    let read = fs::File::open(format!("/proc/{pid}/stat")).and_then(|mut file| file.read_to_string(&mut stat));
-    read.is_ok() && !stat.rsplit(')').next().unwrap_or_default().trim_start().starts_with('Z')
 }
 
 /// Warms a URL through one region and purges it through another, while the third reports on all of them.

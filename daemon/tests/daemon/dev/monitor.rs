@@ -9,7 +9,8 @@ use std::process::Output;
 use isochrone_test_origin::until_within;
 use sha2::{Digest, Sha256};
 
-use crate::dev::{Dev, TIMEOUT, is_alive, isochrone};
+use crate::dev::{Dev, TIMEOUT, isochrone};
+use crate::is_alive;
 
 const MONITOR: &str = "text-of-the-monitor-token";
 

@@ -8,7 +8,8 @@ use std::path::Path;
 use isochrone_test_origin::until_within;
 use serde_json::{Value, json};
 
-use crate::dev::{Dev, TIMEOUT, is_alive, run, succeed};
+use crate::dev::{Dev, TIMEOUT, run, succeed};
+use crate::is_alive;
 
 impl Dev {
     pub(super) fn send_request(&self, region: usize, listener: &str, request: &str, body: &str) -> (u16, String) {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use http::Method;
 use isochrone_test_origin::until;
 
+use crate::is_alive;
 use crate::lock::fake_daemon::Cluster;
 
 /// A generous timeout for a busy machine.
@@ -39,11 +40,6 @@ fn text(bytes: &[u8]) -> String {
 
 fn send(signal: &str, child: &Child) {
     crate::send_signal(signal, child.id());
-}
-
-fn is_alive(pid: &str) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.trim())).unwrap_or_default();
-    !stat.is_empty() && !stat.rsplit(')').next().unwrap_or_default().trim_start().starts_with('Z')
 }
 
 /// Waits until the command has written its file, and returns the contents.
