@@ -14,8 +14,8 @@ declare_settings! {
     STRONG = "" {
         "strong.deadline" {
             doc: "The deadline for a strong read or write. After it, the client gets 503 if nothing was applied, or 504 if the outcome is \
-                  unknown (rule Q10). The default allows many intercontinental round trips, so only a network partition reaches it. It \
-                  grows with strong.step, up to http.request_timeout.",
+                  unknown (rule Q10). The default allows many intercontinental round trips, so only a network partition or heavy \
+                  contention on a key reaches it. It grows with strong.step, up to http.request_timeout.",
             kind: span(Span::millis(10), Span::secs(600)),
             with: default("2s"),
             field deadline: Span,
