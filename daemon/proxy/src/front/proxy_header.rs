@@ -51,6 +51,7 @@ async fn fill<T: AsyncRead + Unpin>(io: &mut T, header: &mut Vec<u8>, bytes: usi
 fn source(header: &[u8]) -> io::Result<Option<SocketAddr>> {
     let address = |ip: IpAddr, port| Some(SocketAddr::new(ip, port));
     match HeaderResult::parse(header) {
+        HeaderResult::V1(Ok(line)) if line.header.len() != header.len() => Err(invalid("its line contains a bare CR")),
         HeaderResult::V1(Ok(header)) => Ok(match header.addresses {
             v1::Addresses::Tcp4(ip) => address(ip.source_address.into(), ip.source_port),
             v1::Addresses::Tcp6(ip) => address(ip.source_address.into(), ip.source_port),
