@@ -58,7 +58,10 @@ pub(crate) fn take_headers(input: &mut &[u8]) -> HeaderMap {
 /// Takes a line `METHOD TARGET`, and headers.
 pub(crate) fn take_request(input: &mut &[u8]) -> Option<Parts> {
     let mut words = take_line(input).splitn(2, |&byte| byte == b' ');
-    let (mut parts, ()) = Request::builder().method(words.next()?).uri(words.next()?).body(()).ok()?.into_parts();
+    let method = words.next()?;
+    // Every listener rejects a fragment, which their own targets check.
+    let target = words.next().filter(|target| !target.contains(&b'#'))?;
+    let (mut parts, ()) = Request::builder().method(method).uri(target).body(()).ok()?.into_parts();
     parts.headers = take_headers(input);
     Some(parts)
 }

@@ -106,7 +106,13 @@ pub fn origin_response(input: &[u8]) -> Option<()> {
             }
         } else if let Some((first, second)) = first.as_ref().zip(second.as_ref()) {
             let form = |response: &Response<Bytes>| (response.status(), response.headers().contains_key(CONTENT_ENCODING));
-            assert!(form(first) != form(second) || form(first).1 || first.body() == second.body(), "first {first:?}, then {second:?}");
+            if form(first) == form(second) && !form(first).1 && first.body() != second.body() {
+                // A 206 is trimmed to the client's range, until its URL is known to be uncacheable. Then it is passed on whole (I3).
+                let is_hit = second.headers()["cache-status"].as_bytes().starts_with(b"isochrone; hit");
+                let sent = hyper_response(bytes).await;
+                let is_passed_on = !is_hit && sent.is_none_or(|sent| sent == (second.status(), second.body().clone()));
+                assert!(second.status() == StatusCode::PARTIAL_CONTENT && is_passed_on, "first {first:?}, then {second:?}");
+            }
         }
         first.map(drop)
     })
