@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt};
 use isochrone_gossip::{Call, Traffic};
-use isochrone_ident::{Hlc, Kind, Namespace, NodeId, Slot, Version, lock};
+use isochrone_ident::{Hlc, Kind, Namespace, NodeId, Slot, Version, WallMicros, lock};
 use isochrone_replica::{
     ComparisonBasis, Differing, GROUPS, Item, Marks, SPAN_SLOTS, Sums, Verdict, bucket_in, differing, differing_items, is_object_version,
 };
@@ -18,6 +18,7 @@ use super::messages::{CompareQuery, CompareRequest, CompareResponse, ItemPage, R
 use super::pull::KeyToPull;
 use super::scope::RepairScope;
 use crate::eventual::cache::messages::CacheRequest;
+use crate::eventual::pull::RecordName;
 use crate::eventual::repair::AntiEntropy;
 use crate::wire::error::ExchangeError;
 use crate::{Mutation, wire};
@@ -303,8 +304,8 @@ impl AntiEntropy {
             tracing::trace!(peer = %comparison.peer, ?one, ?verdict, "a key differs");
             match verdict {
                 Verdict::Pull => {
+                    differing += u64::from(!self.is_forgotten_tombstone(&name, one));
                     wanted.push(KeyToPull { slot, name });
-                    differing += 1;
                 }
                 Verdict::Theirs { overdue } => {
                     tally.theirs += 1;
@@ -320,6 +321,14 @@ impl AntiEntropy {
         tally.keys_differing += differing;
         self.repair.record_divergence(comparison.peer, slot, differing);
         wanted
+    }
+
+    /// Whether the peer has a tombstone that this cache has dropped past its bound (C11). They agree that the key is gone.
+    fn is_forgotten_tombstone(&self, name: &RecordName, difference: &Differing<'_>) -> bool {
+        let (None, Some(theirs)) = (difference.mine, difference.theirs) else { return false };
+        theirs.gone_at == Some(WallMicros(0))
+            && self.local.view.load().is_evictable(&name.0)
+            && self.operations.may_have_forgotten(name, theirs.version.hlc, true)
     }
 }
 
