@@ -371,6 +371,8 @@ pub enum Mutation {
     MessageBeforeWrites,
     /// Q20: proposals and transactions are forwarded to a peer that has announced its stop.
     ForwardToStoppingPeer,
+    /// C9: uses are reported no more often while slots move.
+    SlowUsesInMove,
 }
 
 impl Mutation {

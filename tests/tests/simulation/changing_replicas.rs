@@ -174,3 +174,41 @@ fn c9_a_new_replica_whose_streams_lag_keeps_the_hot_keys_that_it_fetches() {
     assert_eq!(lost(None), 0);
     assert_ne!(lost(Some(Mutation::FetchWithoutUses)), 0);
 }
+
+/// Daemon 3 takes over more hot keys than fit. Most are no longer used, and another region keeps reading the rest.
+///
+/// All have the most credits, so its first burst of evictions can only go by age. The later ones must go by the new reads.
+#[test]
+fn c9_a_new_replica_that_must_evict_hot_keys_keeps_those_that_are_still_read() {
+    let tune: fn(&mut NodeOptions) = |options| {
+        options.page_bytes = 4 << 10;
+        options.move_bytes_per_second = 16 << 10;
+    };
+    let lost = |mutation| {
+        play(&Plan { tune: Some(tune), ..two_per_region(mutation) }, async |s| {
+            lock(&s.world.budgets).insert(3, (128 << 10, 1 << 20));
+            s.settle_with_slots().await;
+            for _ in 0..7 {
+                for key in 0..180 {
+                    send(&s, 1, CACHE, &format!("SET key{key} {}", "x".repeat(1_000))).await;
+                }
+                pause(200).await;
+            }
+            // What is still in the operation log would reach the new replica in one burst.
+            pause(5_000).await;
+            let read = format!("MGET {}", Vec::from_iter((60..90).map(|key| format!("key{key}"))).join(" "));
+            assert!(!send(&s, 2, CACHE, &read).await.contains("nil"));
+            let keep_reading = async {
+                for _ in 0..400 {
+                    send(&s, 2, CACHE, &read).await;
+                    pause(50).await;
+                }
+            };
+            join(keep_reading, order_departure(&s, DepartureOrder::Begin)).await;
+            assert_ne!(send(&s, 2, CACHE, "DBSIZE").await, "180");
+            send(&s, 2, CACHE, &read).await.matches("nil").count()
+        })
+    };
+    let [kept, planted] = [None, Some(Mutation::SlowUsesInMove)].map(lost);
+    assert!(kept == 0 && planted > 0, "{kept} were lost, and {planted} with the planted bug");
+}

@@ -32,6 +32,8 @@ pub(crate) const TAGS_PER_MESSAGE: usize = TAGS_MAX / 8;
 const PASSES_PER_TURNOVER: u64 = 4;
 /// Other replicas may turn over faster than this daemon.
 const PASS_MAX: Duration = Duration::from_secs(60);
+/// A full replica that gains slots can spend all credits of its keys within a second, while this daemon replaces nothing.
+const PASS_MAX_IN_MOVE: Duration = Duration::from_millis(100);
 
 type UseReports = BTreeMap<UseReport, Vec<KeyTag>>;
 
@@ -116,7 +118,10 @@ impl OperationLog {
         let mut queues = lock(&self.uses.queues);
         let UseQueues { unsorted, by_peer, pass_began } = &mut *queues;
         let (admitted, keys) = self.store.turnover();
-        if pass_began.take_if(|(before, at)| admitted - *before > keys / PASSES_PER_TURNOVER || at.elapsed() >= PASS_MAX).is_some() {
+        let view = self.local.view.load();
+        let is_moving = view.placement.eventual.is_moving() && !self.local.options.has_planted_bug(Mutation::SlowUsesInMove);
+        let pass_max = if is_moving { PASS_MAX_IN_MOVE } else { PASS_MAX };
+        if pass_began.take_if(|(before, at)| admitted - *before > keys / PASSES_PER_TURNOVER || at.elapsed() >= pass_max).is_some() {
             self.uses.end_pass();
         }
         let tags = std::mem::take(unsorted);
@@ -124,7 +129,6 @@ impl OperationLog {
             return;
         }
         pass_began.get_or_insert_with(|| (admitted, Instant::now()));
-        let view = self.local.view.load();
         for (report, tag) in tags {
             for peer in replicas_of(&view, tag.slot()) {
                 let queue = by_peer.entry(peer).or_default().entry(report).or_default();
