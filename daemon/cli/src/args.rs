@@ -233,7 +233,7 @@ pub(crate) struct AdminAccess {
 /// `isochrone dev`.
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
-    /// Number of regions: 3 (us-east, eu-west, ap-northeast) or 5 (also us-west and sa-east) [default: as in the previous run, or 3].
+    /// Number of regions: 3 (us-east, eu-west, ap-northeast), 5 (also us-west, sa-east) or 9 [default: as in the previous run, or 3].
     #[arg(long, value_parser = region_count)]
     pub(crate) regions: Option<usize>,
     /// Directory for data, certificates and logs [default: $XDG_STATE_HOME/isochrone/dev].
@@ -740,7 +740,8 @@ fn region_count(text: &str) -> Result<usize, String> {
     match text {
         "3" => Ok(3),
         "5" => Ok(5),
-        _ => Err("expected 3 or 5 regions".to_owned()),
+        "9" => Ok(9),
+        _ => Err("expected 3, 5 or 9 regions".to_owned()),
     }
 }
 

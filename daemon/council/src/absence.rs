@@ -126,11 +126,11 @@ fn is_last_copy(class: &ClassPlacement, slot: Slot, count: usize, node: NodeId, 
 #[allow(clippy::unwrap_used)] // a panic is how a test reports failure
 mod tests {
     use isochrone_ident::{ClusterName, Epoch, Incarnation, Region, StoreId};
-    use isochrone_placement::{Capacity, RegionWeights};
+    use isochrone_placement::Capacity;
 
     use super::*;
     use crate::command::{Command, CouncilId, Member, Outcome, SlotClass};
-    use crate::driver::tables_for;
+    use crate::tables::first_tables;
 
     fn member(node: u128) -> Member {
         Member {
@@ -151,7 +151,7 @@ mod tests {
 
     fn begin(state: &mut ClusterState, nodes: &[u128], width: u8) {
         let members: Vec<Member> = nodes.iter().map(|&n| member(n)).collect();
-        let tables = tables_for(&members, width, &RegionWeights::default(), &Default::default());
+        let tables = first_tables(&members, width);
         let from = (state.placement.eventual.epoch, state.placement.strong.epoch);
         apply(state, Command::BeginEpoch { from, tables: Box::new(tables) });
     }
@@ -171,7 +171,7 @@ mod tests {
     fn cluster(count: u128, width: u8) -> ClusterState {
         let name = ClusterName::new("c").unwrap();
         let mut state = ClusterState::new(name.clone());
-        let tables = Box::new(tables_for([&member(1)], width, &RegionWeights::default(), &Default::default()));
+        let tables = Box::new(first_tables([&member(1)], width));
         let council = CouncilId(7);
         apply(&mut state, Command::Found { council, cluster: name, member: member(1), text: String::new(), width, tables });
         (2..=count).for_each(|n| apply(&mut state, Command::Join(member(n))));

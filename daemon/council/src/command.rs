@@ -56,7 +56,7 @@ pub struct Tables {
     pub strong_digest: u64,
     /// A hash of the tables' inputs other than round trips: members, weights and width.
     pub basis: u64,
-    /// The weights of the regions that the tables were computed with (P3).
+    /// The weights of the regions that the tables were computed with. Only releases up to 0.5.0 set any.
     pub weights: RegionWeights,
 }
 

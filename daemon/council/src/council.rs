@@ -19,7 +19,7 @@ pub use crate::propose::{Applied, ProposeError};
 
 use crate::absence::MemberAbsences;
 use crate::command::{Command, CouncilId, Member, Outcome, Refusal};
-use crate::driver::{LeaderDriver, drain_command, give_up_command, tables_for};
+use crate::driver::LeaderDriver;
 use crate::election::{ElectionTimer, LeaderContact, grants_pre_vote};
 use crate::incoming_snapshot::{ChunkVerdict, IncomingSnapshot};
 use crate::journal::{JournalError, RaftJournal};
@@ -33,6 +33,7 @@ use crate::propose::CommandProposer;
 use crate::raft::{AppendRequest, AppendResponse, CouncilRaft, InstallRequest, InstallResponse, RaftNode, VoteRequest};
 use crate::state::ClusterState;
 use crate::storage::{CouncilMachine, LogStore, PublishedState};
+use crate::tables::{NextTables, begin_command, first_tables, give_up_command};
 
 /// Why the council failed to start. No task is running, and the disk is unchanged except for empty tables in a new database.
 #[derive(Debug, thiserror::Error)]
@@ -237,7 +238,7 @@ impl Council {
         let options = &self.inner.options;
         let council = CouncilId(StdRng::seed_from_u64(options.seed ^ 0xf0_07ed).random_range(1..=u64::MAX));
         let member = options.me.clone();
-        let tables = Box::new(tables_for([&member], width, &Default::default(), &Default::default()));
+        let tables = Box::new(first_tables([&member], width));
         Command::Found { council, cluster: options.cluster.clone(), member, text, width, tables }
     }
 
@@ -322,7 +323,7 @@ impl Council {
         if state.members.keys().all(|member| spared.contains(member)) {
             return Err(Refusal::LastMember(node).into());
         }
-        self.propose(drain_command(&state, &spared, &self.inner.options.observations.round_trips()), deadline).await
+        self.propose(begin_command(&state, self.next_tables(&state).without(&spared).tables()), deadline).await
     }
 
     /// Removes a member after [`Council::move_away`], unless it has been assigned slots again, as happens when another member joins
@@ -341,7 +342,13 @@ impl Council {
     pub async fn move_back(&self, node: NodeId, deadline: Duration) -> Result<Applied, ProposeError> {
         let state = self.state();
         let spared = &state.moved_away() - &BTreeSet::from([node]);
-        self.propose(drain_command(&state, &spared, &self.inner.options.observations.round_trips()), deadline).await
+        self.propose(begin_command(&state, self.next_tables(&state).without(&spared).tables()), deadline).await
+    }
+
+    /// The inputs from which this daemon would compute the tables that follow those of `state`.
+    #[must_use]
+    pub fn next_tables<'a>(&self, state: &'a ClusterState) -> NextTables<'a> {
+        NextTables::new(state, &*self.inner.options.observations)
     }
 
     /// Returns the latest local state. Never blocks.

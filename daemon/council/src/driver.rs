@@ -1,92 +1,35 @@
 //! The leader's reconciliation loop. It keeps the Raft voters and learners in line with the members, and the placement in line with
-//! members, weights and width. Every step rereads the state, and the next leader can safely repeat it.
+//! members, width and round trips. Every step rereads the state, and the next leader can safely repeat it.
 //!
 //! ```text
 //!   members --> learners --> caught up --> voters (one change at a time)
 //!   members away for too long --> Retire (one at a time, see `absence`)
-//!   members, weights, width = basis; basis changed and settled, all stable --> compute --> BeginEpoch --> Moved(strong)
+//!   members, width, round trips --> new tables (see `epochs`) --> BeginEpoch --> Moved(strong)
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use isochrone_ident::NodeId;
-use isochrone_placement::{Candidate, Class, RegionWeights, RoundTrips, compute, strong_width};
 use openraft::{ChangeMembers, ServerState};
-use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use xxhash_rust::xxh3::xxh3_64;
 
 use crate::absence::{MemberAbsences, RetireBlocker, can_retire, sees_majority};
-use crate::command::{Command, Member, SlotClass, Tables};
+use crate::command::{Command, Member, SlotClass};
 use crate::compaction::LogCompaction;
 use crate::election::is_active_leader;
+use crate::epochs::EpochPlanner;
 use crate::propose::CommandProposer;
 use crate::raft::{RaftMetrics, RaftNode};
 use crate::state::ClusterState;
+use crate::tables::begin_command;
 use crate::voters::{Hints, choose};
-use crate::weights::RegionWeigher;
 
 /// The interval between reconciliation steps.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
 /// A learner this many entries behind the log, or fewer, may become a voter.
 const LAG_MAX: u64 = 16;
-
-/// The tables for these members.
-pub(crate) fn tables_for<'a>(
-    members: impl IntoIterator<Item = &'a Member>,
-    width: u8,
-    weights: &RegionWeights,
-    round_trips: &RoundTrips,
-) -> Tables {
-    let candidates = candidates(members);
-    let eventual = compute(&candidates, weights, width, Class::Eventual);
-    let strong = compute(&candidates, weights, strong_width(width, candidates.len()), Class::Strong { round_trips });
-    Tables::new(eventual, strong, basis(&candidates, weights, width), weights.clone())
-}
-
-/// Builds the [`Command::GiveUp`] for `nodes`, with a table of the remaining members.
-pub(crate) fn give_up_command(state: &ClusterState, nodes: &BTreeSet<NodeId>) -> Command {
-    let left = state.members.values().filter(|member| !nodes.contains(&member.node));
-    let tables = tables_for(left, state.file.width, &state.weights, &RoundTrips::default());
-    let (from, nodes) = (state.placement.strong.epoch, nodes.iter().copied().collect());
-    Command::GiveUp { nodes, from, strong: Box::new(tables.strong), digest: tables.strong_digest }
-}
-
-impl ClusterState {
-    /// The members that have been drained for removal: they hold no slots, and none are moving to them. The leader assigns them slots
-    /// again when the membership changes.
-    #[must_use]
-    pub fn moved_away(&self) -> BTreeSet<NodeId> {
-        self.members.keys().copied().filter(|&node| !self.is_placed(node) && self.basis == self.basis_of_members()).collect()
-    }
-
-    fn basis_of_members(&self) -> u64 {
-        basis(&candidates(self.members.values()), &self.weights, self.file.width)
-    }
-}
-
-/// Builds the command that places all slots on the members other than `nodes`. Its basis covers all members, so that the leader does not
-/// undo it with a new epoch.
-pub(crate) fn drain_command(state: &ClusterState, nodes: &BTreeSet<NodeId>, round_trips: &RoundTrips) -> Command {
-    let left = state.members.values().filter(|member| !nodes.contains(&member.node));
-    let tables = Tables { basis: state.basis_of_members(), ..tables_for(left, state.file.width, &state.weights, round_trips) };
-    Command::BeginEpoch { from: (state.placement.eventual.epoch, state.placement.strong.epoch), tables: Box::new(tables) }
-}
-
-pub(crate) fn candidates<'a>(members: impl IntoIterator<Item = &'a Member>) -> Vec<Candidate> {
-    let candidate = |m: &Member| Candidate { node: m.node, region: m.region.clone(), zone: m.zone.clone(), capacity: m.capacity };
-    members.into_iter().map(candidate).collect()
-}
-
-/// Hashes every input whose change moves data. Never 0, which means that there are no tables.
-fn basis(candidates: &[Candidate], weights: &RegionWeights, width: u8) -> u64 {
-    #[derive(Serialize)]
-    struct Basis<'a>(&'a [Candidate], &'a RegionWeights, u8);
-    let bytes = postcard::to_allocvec(&Basis(candidates, weights, width)).unwrap_or_default(); // plain values: always encodes
-    xxh3_64(&bytes).max(1)
-}
 
 /// The leader's task. It runs on every node, and only tracks absences and compacts the log while another leads.
 pub(crate) struct LeaderDriver {
@@ -98,8 +41,7 @@ pub(crate) struct LeaderDriver {
     majority_since: Option<Instant>,
     /// The last logged reason for keeping each overdue member.
     retire_blockers: BTreeMap<NodeId, RetireBlocker>,
-    unsettled: Option<(u64, Instant)>,
-    weigher: RegionWeigher,
+    epochs: EpochPlanner,
     compaction: LogCompaction,
     max_wait: Duration,
 }
@@ -107,10 +49,9 @@ pub(crate) struct LeaderDriver {
 impl LeaderDriver {
     pub(crate) fn new(proposer: CommandProposer, absences: MemberAbsences) -> Self {
         let max_wait = proposer.options.timers.lease * 2;
-        let weigher = RegionWeigher::new(proposer.options.weights);
         let (leader_since, majority_since, retire_blockers) = (None, None, BTreeMap::new());
         let compaction = LogCompaction::default();
-        Self { proposer, absences, leader_since, majority_since, retire_blockers, unsettled: None, weigher, compaction, max_wait }
+        Self { proposer, absences, leader_since, majority_since, retire_blockers, epochs: EpochPlanner::default(), compaction, max_wait }
     }
 
     pub(crate) async fn run(mut self, mut stop: watch::Receiver<bool>) {
@@ -134,6 +75,7 @@ impl LeaderDriver {
         let metrics = self.proposer.raft.metrics().borrow().clone();
         let state = self.proposer.sender.published.state();
         self.track_absences(&state);
+        self.epochs.observe(&state);
         self.compaction.step(&self.proposer.raft, &state).await;
         if metrics.state != ServerState::Leader || !state.is_founded() {
             self.reset();
@@ -153,8 +95,7 @@ impl LeaderDriver {
         (self.leader_since, self.majority_since) = (None, None);
         self.retire_blockers.clear();
         self.proposer.meters.overdue.set(0.0);
-        self.unsettled = None;
-        self.weigher.reset();
+        self.epochs.reset();
     }
 
     fn is_alive(&self, node: NodeId) -> bool {
@@ -270,36 +211,10 @@ impl LeaderDriver {
         {
             return self.propose(moved).await;
         }
-        let weights = self.weigher.weigh(state, &*self.proposer.options.observations);
-        if let Some((cause, begin)) = self.next_epoch(state, &weights) {
-            self.proposer.meters.epoch(cause);
-            tracing::info!(cause, "beginning a placement epoch");
-            self.propose(begin).await;
-        }
-    }
-
-    fn next_epoch(&mut self, state: &ClusterState, weights: &RegionWeights) -> Option<(&'static str, Command)> {
-        let wanted = basis(&candidates(state.members.values()), weights, state.file.width);
-        if wanted == state.basis {
-            self.unsettled = None;
-            return None;
-        }
-        if !self.has_settled(wanted) || state.placement.eventual.is_moving() || state.placement.strong.is_moving() {
-            return None;
-        }
-        let from = (state.placement.eventual.epoch, state.placement.strong.epoch);
-        let tables = tables_for(state.members.values(), state.file.width, weights, self.weigher.round_trips());
-        let cause = if *weights == state.weights { "members" } else { "weights" };
-        Some((cause, Command::BeginEpoch { from, tables: Box::new(tables) }))
-    }
-
-    fn has_settled(&mut self, wanted: u64) -> bool {
-        match self.unsettled {
-            Some((basis, since)) if basis == wanted => since.elapsed() >= self.proposer.options.settle,
-            _ => {
-                self.unsettled = Some((wanted, Instant::now()));
-                false
-            }
+        if let Some((cause, tables)) = self.epochs.next(state, &self.proposer.options) {
+            self.proposer.meters.epoch(cause.label());
+            tracing::info!(?cause, "beginning a placement epoch");
+            self.propose(begin_command(state, tables)).await;
         }
     }
 

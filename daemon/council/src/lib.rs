@@ -24,7 +24,7 @@
 //! - **Q4, Q15**: the state records since which epoch each strong replica has continuously been in its slot's replica sets, and with
 //!   which store ([`ClusterState::strong_joined`], [`ClusterState::strong_store`]).
 //! - **P2**: tables are replicated through the log, never recomputed. Their digests are checked when an epoch begins ([`Tables`]).
-//! - **P3**: weights change slowly, and cause a new epoch at most every ten minutes ([`CouncilOptions::weights`]).
+//! - **P3**: tables follow the measured round trips, but only a change that lasts five minutes moves data ([`NextTables`]).
 //! - **Q14**: a member cannot leave if a strong replica set needs it for a majority. An operator may give up members that are
 //!   permanently lost ([`Command::GiveUp`]). If the council itself has lost its majority, the survivors bootstrap a new one
 //!   ([`Recovery`]).
@@ -40,6 +40,7 @@ mod compaction;
 mod council;
 mod driver;
 mod election;
+mod epochs;
 mod incoming_snapshot;
 mod journal;
 mod message;
@@ -54,8 +55,8 @@ mod recover;
 mod state;
 mod storage;
 mod strong;
+mod tables;
 mod voters;
-mod weights;
 
 pub use command::{Command, CouncilId, Member, Outcome, Proposal, Refusal, RequestId, SlotClass, Tables};
 pub use council::{Applied, BootstrapError, Council, CouncilStatus, JoinError, ProposeError, Role, StartError};
@@ -65,4 +66,5 @@ pub use network::{Wire, WireError};
 pub use options::{CouncilOptions, NoObservations, Observations, OnFatal, Timers};
 pub use recover::{RecoverError, Recovery, follow};
 pub use state::{ANSWERS_MAX, ClusterFile, ClusterState, FILE_BYTES_MAX, Retired};
+pub use tables::NextTables;
 pub use voters::{Hints, VOTERS_MAX, choose};

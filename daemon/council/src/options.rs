@@ -17,8 +17,10 @@ pub type OnFatal = Arc<dyn Fn(String) + Send + Sync>;
 pub trait Observations: Send + Sync {
     /// Round trips between regions as measured (M6).
     fn round_trips(&self) -> RoundTrips;
-    /// The cumulative number of requests in each region, for the weights (P3).
-    fn traffic(&self) -> BTreeMap<Region, u64>;
+    /// Unused since 0.6.0.
+    fn traffic(&self) -> BTreeMap<Region, u64> {
+        BTreeMap::new()
+    }
     /// Whether that node seems alive.
     fn alive(&self, node: NodeId) -> bool;
 
@@ -30,23 +32,24 @@ pub trait Observations: Send + Sync {
         BTreeSet::from([usize::MAX])
     }
 
+    /// Whether tables follow the round trips (P3). If not, they keep the weights that they have, as during an upgrade from 0.5.0.
+    fn places_by_latency(&self) -> bool {
+        true
+    }
+
     /// Whether connections are opened on demand (M16). The leader then sends learners no heartbeats, only what is new to them.
     fn has_sparse_mesh(&self) -> bool {
         false
     }
 }
 
-/// A stub that reports no round trips, no traffic, and every node as alive.
+/// A stub that reports no round trips, and every node as alive.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoObservations;
 
 impl Observations for NoObservations {
     fn round_trips(&self) -> RoundTrips {
         RoundTrips::default()
-    }
-
-    fn traffic(&self) -> BTreeMap<Region, u64> {
-        BTreeMap::new()
     }
 
     fn alive(&self, _: NodeId) -> bool {
@@ -108,7 +111,7 @@ pub struct CouncilOptions {
     /// Whether the leader marks every strong slot as moved as soon as its move begins. This is correct only if strong slots hold no data.
     /// A daemon that serves strong namespaces moves them itself (Q14), and turns this off.
     pub completes_strong: bool,
-    /// How the weights follow round trips and traffic (P3).
+    /// Unused since 0.6.0.
     pub weights: WeightOptions,
     /// Log entries between two snapshots; the log holds at most about twice as many. 8 to 100,000.
     pub snapshot_every: u64,

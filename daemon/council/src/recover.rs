@@ -29,12 +29,12 @@ use redb::Database;
 use serde::{Deserialize, Serialize};
 
 use crate::command::{CouncilId, Member, Outcome, Refusal};
-use crate::driver::give_up_command;
 use crate::journal::{JournalError, RaftJournal, StoredSnapshot, open, seal};
 use crate::meters::CouncilMeters;
 use crate::raft::{CouncilMembership, CouncilVote, LogId, RaftNode, SnapshotMeta, StoredMembership};
 use crate::state::ClusterState;
 use crate::storage::{encode_snapshot, replay};
+use crate::tables::give_up_command;
 
 /// The label that a recovery file's checksum covers, in addition to its body.
 const FILE_LABEL: &[u8] = b"council recovery";

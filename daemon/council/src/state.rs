@@ -57,7 +57,7 @@ pub struct ClusterState {
     pub placement: Arc<Placement>,
     /// What the newest tables were computed from: [`Tables::basis`].
     pub basis: u64,
-    /// The weights of the regions in the newest tables (P3).
+    /// The weights of the regions in the newest tables: [`Tables::weights`].
     pub weights: RegionWeights,
     /// Index of the last log entry in this state. It only grows.
     pub applied: u64,
@@ -391,7 +391,7 @@ mod tests {
     }
 
     fn tables(members: &[Member], basis: u64) -> Box<Tables> {
-        let candidates = crate::driver::candidates(members);
+        let candidates = crate::tables::candidates(members);
         let weights = RegionWeights::default();
         let table = compute(&candidates, &weights, 3, Class::Eventual);
         Box::new(Tables::new(table.clone(), table, basis, weights))

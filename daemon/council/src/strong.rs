@@ -107,13 +107,13 @@ impl ClusterState {
 #[allow(clippy::unwrap_used)] // a panic is how a test reports failure
 mod tests {
     use isochrone_ident::{ClusterName, Incarnation, Region};
-    use isochrone_placement::{Capacity, Phase, RegionWeights};
+    use isochrone_placement::{Capacity, Phase};
     use isochrone_quorum::{Configuration, TableHash};
     use proptest::prelude::*;
 
     use super::*;
     use crate::command::{Command, CouncilId, Member, Outcome, Refusal, SlotClass};
-    use crate::driver::tables_for;
+    use crate::tables::first_tables;
 
     const SAMPLED: u16 = 24;
     const NODES: u8 = 6;
@@ -145,7 +145,7 @@ mod tests {
         fn new() -> Self {
             let (name, founder) = (ClusterName::new("c").unwrap(), member(1, 1));
             let mut state = ClusterState::new(name.clone());
-            let tables = Box::new(tables_for([&founder], 3, &RegionWeights::default(), &Default::default()));
+            let tables = Box::new(first_tables([&founder], 3));
             let text = String::new();
             let found = Command::Found { council: CouncilId(7), cluster: name, member: founder, text, width: 3, tables };
             assert!(matches!(state.apply(found), Outcome::Applied { .. }));
@@ -178,7 +178,7 @@ mod tests {
         fn begin(&mut self, nodes: &[u8], width: u8) {
             let chosen: Vec<Member> =
                 self.state.members.values().filter(|m| nodes.iter().any(|&n| m.node.0 == u128::from(n))).cloned().collect();
-            let tables = tables_for(&chosen, width, &RegionWeights::default(), &Default::default());
+            let tables = first_tables(&chosen, width);
             let rows: Vec<_> = sampled().map(|slot| tables.strong.replicas(slot).collect::<Vec<_>>()).collect();
             let from = (self.state.placement.eventual.epoch, self.state.placement.strong.epoch);
             if !self.is_applied(Command::BeginEpoch { from, tables: Box::new(tables) }) {
@@ -325,7 +325,7 @@ mod tests {
 
     fn give_up(world: &World, nodes: &[u128], left: &[u8]) -> Command {
         let left: Vec<Member> = left.iter().map(|&n| member(n, 0)).collect();
-        let strong = Box::new(tables_for(&left, 3, &RegionWeights::default(), &Default::default()).strong);
+        let strong = Box::new(first_tables(&left, 3).strong);
         let digest = strong.digest();
         Command::GiveUp { nodes: nodes.iter().copied().map(NodeId).collect(), from: world.state.placement.strong.epoch, strong, digest }
     }

@@ -155,8 +155,8 @@ impl Node {
             capacity: parts.capacity,
             incarnation: stored.incarnation,
         };
-        let traffic = RegionTraffic::new(me.region.clone());
-        let seen = MeshObservations { mesh: mesh.clone(), me: me.node, traffic: traffic.clone() };
+        let traffic = RegionTraffic::new();
+        let seen = MeshObservations { mesh: mesh.clone(), me: me.node, format: Arc::clone(&formats.format) };
         let mut council_options = CouncilOptions::new(me.clone(), parts.identity.cluster.clone(), parts.environment.seed);
         council_options.observations = Arc::new(seen);
         council_options.on_fatal = Arc::clone(&parts.environment.on_fatal);

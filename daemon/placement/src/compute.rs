@@ -1,53 +1,142 @@
-//! Rule P2: computes an epoch's slot table from the candidates and the region weights.
+//! Rules P2, P3 and P7: computes a slot table from the candidates, the round trips and the table that it replaces.
 
 use isochrone_ident::{SLOTS, Slot};
 
-use crate::quorum::{self, RegionDistances};
+use crate::latency::{Goal, RegionDistances};
+use crate::region_choice::{Earlier, RegionChoice};
 use crate::topology::CandidateTopology;
 use crate::{Candidate, RegionWeights, RoundTrips, SlotTable, WIDTH_MAX};
+
+/// A table is replaced if the mean latency would fall by this fraction, and by [`GAIN_MS_MIN`].
+const GAIN_MIN: f64 = 0.03;
+const GAIN_MS_MIN: f64 = 2.0;
+/// It is also replaced if a node is this far above its load cap.
+const OVERLOAD_MAX: f64 = 1.05;
 
 /// Which slots a table is for.
 #[derive(Debug, Clone, Copy)]
 pub enum Class<'a> {
-    /// Slots of eventual namespaces, placed by the ranking alone.
+    /// Slots that are placed by the ranking alone.
     Eventual,
-    /// Slots of strong namespaces. Near the top of the ranking, the shortest quorum round trip wins (P6).
+    /// Slots of strong namespaces, placed for a short round trip to a majority (P6).
     Strong {
-        /// Round trips between regions. Pass [`RoundTrips::settled`] values, because every change moves data.
+        /// Round trips between regions.
         round_trips: &'a RoundTrips,
     },
 }
 
-/// Computes the slot table for these candidates (P2, P6). The result does not depend on their order. It can differ between platforms
-/// because of floating-point logarithms, so only the council's table is authoritative.
-///
-/// `width` is clamped to 1 to 7. With fewer nodes than that, the replica sets are shorter. If candidates share an id, the first in sort
-/// order is used. If there are more than [`MEMBERS_MAX`](crate::MEMBERS_MAX), those with the lowest ids are used. The cost is O(`SLOTS` x
-/// candidates).
+/// Computes a first slot table for these candidates. See [`TableInputs::first_table`].
 #[must_use]
 pub fn compute(candidates: &[Candidate], weights: &RegionWeights, width: u8, class: Class<'_>) -> SlotTable {
-    let width = width.clamp(1, WIDTH_MAX);
-    let mut topology = CandidateTopology::new(candidates, weights, width);
-    let depth = topology.depth(width);
-    let distances = match class {
-        Class::Eventual => None,
-        Class::Strong { round_trips } => Some(RegionDistances::new(topology.regions(), round_trips)),
+    let (goal, round_trips) = match class {
+        Class::Eventual => (Goal::FirstRead, &RoundTrips::default()),
+        Class::Strong { round_trips } => (Goal::Majority, round_trips),
     };
-    let cells = assign_slots(&mut topology, distances.as_ref(), depth);
-    SlotTable::from_valid_parts(width, topology.into_members(), cells)
+    TableInputs::new(candidates, width, goal, round_trips).with_weights(weights).first_table()
 }
 
-/// Assigns replicas to all slots in order. Each slot uses the capacity that earlier slots have left below the caps.
-fn assign_slots(topology: &mut CandidateTopology, distances: Option<&RegionDistances>, depth: usize) -> Vec<u16> {
-    let mut cells = Vec::with_capacity(depth * usize::from(SLOTS));
-    for slot in Slot::all() {
-        let set = match distances {
-            None => topology.rank(slot, depth).pick(depth),
-            Some(distances) => quorum::pick(topology, slot, distances, depth),
-        };
-        cells.extend(set.into_iter().map(|contender| topology.assign(contender)));
+/// What a slot table is computed from. The result does not depend on the order of the candidates. It can differ between platforms because
+/// of floating-point logarithms, so only the council's table is authoritative. Each computation costs O(`SLOTS` x candidates).
+#[derive(Debug, Clone)]
+pub struct TableInputs<'a> {
+    candidates: &'a [Candidate],
+    weights: RegionWeights,
+    width: u8,
+    goal: Goal,
+    round_trips: &'a RoundTrips,
+}
+
+impl<'a> TableInputs<'a> {
+    /// `width` is clamped to 1 to 7. With fewer nodes than that, the replica sets are shorter. If candidates share an id, the first in sort
+    /// order is used. If there are more than [`MEMBERS_MAX`](crate::MEMBERS_MAX), those with the lowest ids are used.
+    #[must_use]
+    pub fn new(candidates: &'a [Candidate], width: u8, goal: Goal, round_trips: &'a RoundTrips) -> Self {
+        Self { candidates, weights: RegionWeights::default(), width: width.clamp(1, WIDTH_MAX), goal, round_trips }
     }
-    cells
+
+    /// Multiplies the capacities in each region by its factor.
+    #[must_use]
+    pub fn with_weights(self, weights: &RegionWeights) -> Self {
+        Self { weights: weights.clone(), ..self }
+    }
+
+    /// A table for slots that hold no data yet. Without round trips, the ranking alone decides.
+    #[must_use]
+    pub fn first_table(&self) -> SlotTable {
+        self.table(Earlier::Nothing)
+    }
+
+    /// The table to move to from `current` when nodes or the width have changed. A replica changes its region only for balance, or if
+    /// that shortens the slot's mean latency noticeably.
+    #[must_use]
+    pub fn rebalanced(&self, current: &SlotTable) -> SlotTable {
+        self.table(Earlier::Preferred(current))
+    }
+
+    /// `current` with each replica that is no candidate replaced. Nothing else moves (P7).
+    #[must_use]
+    pub fn repaired(&self, current: &SlotTable) -> SlotTable {
+        self.table(Earlier::Kept(current))
+    }
+
+    /// The [rebalanced](Self::rebalanced) table, if it is worth moving data for: it is at least 3 % faster, gives more slots a replica on
+    /// each large continent, or relieves a node that is above its cap.
+    #[must_use]
+    pub fn improved(&self, current: &SlotTable) -> Option<SlotTable> {
+        let next = self.rebalanced(current);
+        let topology = self.topology();
+        let distances = RegionDistances::new(topology.regions(), self.round_trips);
+        let choice = RegionChoice::new(&topology, &distances, self.goal, topology.depth(self.width));
+        let before = choice.quality_of(current);
+        let after = choice.quality_of(&next);
+        let is_faster = before.mean_ms - after.mean_ms >= GAIN_MS_MIN.max(before.mean_ms * GAIN_MIN);
+        let is_better_spread = after.missing_continents < before.missing_continents;
+        let relieves_node = topology.peak_load(current) > topology.peak_load(&next).max(1.0) * OVERLOAD_MAX;
+        (is_faster || is_better_spread || relieves_node).then_some(next)
+    }
+
+    fn topology(&self) -> CandidateTopology {
+        CandidateTopology::new(self.candidates, &self.weights, self.width)
+    }
+
+    fn table(&self, earlier: Earlier<'_>) -> SlotTable {
+        let mut topology = self.topology();
+        let cells = self.assign_slots(&mut topology, earlier);
+        SlotTable::from_valid_parts(self.width, topology.into_members(), cells)
+    }
+
+    /// Assigns replicas to all slots in order. Each slot uses the capacity that earlier slots have left below the caps.
+    fn assign_slots(&self, topology: &mut CandidateTopology, earlier: Earlier<'_>) -> Vec<u16> {
+        let depth = topology.depth(self.width);
+        let distances = RegionDistances::new(topology.regions(), self.round_trips);
+        let chosen_regions = if self.round_trips.is_empty() && matches!(earlier, Earlier::Nothing) {
+            Vec::new()
+        } else {
+            RegionChoice::new(topology, &distances, self.goal, depth).choose(earlier)
+        };
+        let kept = Vec::from_iter(Slot::all().map(|slot| match earlier {
+            Earlier::Kept(table) => Vec::from_iter(table.replicas(slot).filter_map(|node| topology.site_of(node))),
+            Earlier::Nothing | Earlier::Preferred(_) => Vec::new(),
+        }));
+        for &site in kept.iter().flatten() {
+            topology.assign(site);
+        }
+        let mut cells = Vec::with_capacity(depth * usize::from(SLOTS));
+        for (slot, kept) in Slot::all().zip(&kept) {
+            if kept.len() == depth {
+                cells.extend(kept.iter().map(|&site| topology.member_of(site)));
+                continue;
+            }
+            let chosen = chosen_regions.get(slot.index()).map_or(&[][..], Vec::as_slice);
+            for contender in topology.rank(slot, depth, kept).pick(depth, chosen) {
+                if !kept.contains(&contender.site()) {
+                    topology.assign(contender.site());
+                }
+                cells.push(topology.member_of(contender.site()));
+            }
+        }
+        cells
+    }
 }
 
 #[cfg(test)]
@@ -79,9 +168,8 @@ mod tests {
             let weights = steps.into_iter().enumerate().map(|(r, step)| (region(r), WeightStep::new(step).expect("in range"))).collect();
             let mut topology = CandidateTopology::new(&candidates, &weights, width);
             let trips = (0..regions).flat_map(|a| (a..regions).map(move |b| (region(a), region(b), (b - a) as u32 * 40_000 + 500))).collect();
-            let distances = strong.then(|| RegionDistances::new(topology.regions(), &trips));
-            let depth = topology.depth(width);
-            assign_slots(&mut topology, distances.as_ref(), depth);
+            let goal = if strong { Goal::Majority } else { Goal::FirstRead };
+            TableInputs::new(&candidates, width, goal, &trips).assign_slots(&mut topology, Earlier::Nothing);
             prop_assert_eq!(topology.above_cap(), Vec::<(u32, u32)>::new(), "(load, cap)");
         }
     }

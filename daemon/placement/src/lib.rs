@@ -1,29 +1,27 @@
 //! Data placement: which slot a key belongs to, which nodes replicate that slot, and how slots move when the cluster changes.
 //!
 //! ```text
-//!   namespace, key --slot_of--> slot ------------+
-//!                                                v                        read_set(slot)
-//!   candidates --+                        +-------------+                 write_sets(slot)
-//!   (nodes,      |                        | Placement   | --------------> phase(slot)
-//!    regions,    +--compute--> SlotTable  |  eventual   |
-//!    zones,      |                |       |  strong     | <-- begin(table), complete(slots)
-//!    capacity)   |                |       +-------------+     as the council orders them
-//!   weights -----+                +--plan--> what would move, before it does
-//!      ^
-//!   round trips, traffic --WeightTracker--> weights that rarely change
+//!   namespace, key --slot_of--> slot ------------------+
+//!                                                      v                  read_set(slot)
+//!   candidates ----+                            +-------------+           write_sets(slot)
+//!   round trips ---+--TableInputs--> SlotTable  | Placement   | --------> phase(slot)
+//!   current table -+                    |       |  eventual   |
+//!                                       |       |  strong     | <-- begin(table), complete(slots)
+//!                                       |       +-------------+     as the council orders them
+//!                                       +--plan--> what would move, before it does
 //! ```
 //!
-//! The inputs are the candidate nodes, the distances between regions, the council's decisions and the current time. The outputs are tables,
-//! phases and plans. This crate has no clock, randomness or I/O. Data from a peer or a disk is validated when it is decoded, so every table
-//! is valid and no lookup can fail.
+//! The inputs are the candidate nodes, the distances between regions and the council's decisions. The outputs are tables, phases and plans.
+//! This crate has no clock, randomness or I/O. Data from a peer or a disk is validated when it is decoded, so every table is valid and no
+//! lookup can fail.
 //!
 //! # Rules
 //!
 //! **P1.** A key's slot is XXH3-64 of the namespace, a zero byte and the key, modulo 4,096 ([`slot_of`]). This is part of the format.
 //!
-//! **P2.** A table assigns each slot an ordered replica set by weighted rendezvous hashing ([`compute`]). Each node has a score for each
-//! slot, and the best score wins. The score comes from a fixed hash and the node's weight, which is its capacity times its
-//! region's latency factor. The score of a region or zone is that of its best node.
+//! **P2.** A table assigns each slot an ordered replica set by weighted rendezvous hashing ([`TableInputs`]). Each node has a score for each
+//! slot, and the best score wins. The score comes from a fixed hash and the node's weight, which is its capacity.
+//! The score of a region or zone is that of its best node.
 //!
 //! Negated scores are arrival times of Poisson processes, so a group's first arrival has the sum of the group's rates. A region therefore
 //! wins in proportion to the total weight of its nodes, then a zone within it, then a node within that, exactly as if each level drew
@@ -39,31 +37,25 @@
 //! The logarithm in a score may differ between platforms in its last bit. So the council stores the table, nodes compare its
 //! [`SlotTable::digest`], and no node prefers a table that it computed itself.
 //!
-//! **P3.** A region's weight is capacity x clamp((L_ref / L_region)^alpha, 1/2, 2). The second factor is quantised in 20 % steps and
-//! changes slowly ([`WeightTracker`]).
+//! **P3.** With more regions than replicas, each slot chooses among the regions at the top of its ranking. The choice minimises the mean
+//! round trip from all regions to the nearest replica ([`Goal::FirstRead`]), and keeps each region within a tenth of its fair share. Every
+//! slot has a replica on each continent that has a third of the regions. Both take priority over the ranking, and the second over the cap.
 //!
 //! **P4.** A lookup is a hash and an index, with no allocation or lock ([`ClassPlacement::read_set`]).
 //!
 //! **P5.** The slots, keys and bytes that a change would move are known for each node in advance ([`plan`]).
 //!
-//! **P6.** A strong slot gets the replica set with the shortest expected quorum round trip, among the well-spread sets near the top of the
-//! ranking ([`Class::Strong`]). A node is near the top if it would be in the set with 25 % more weight. A strong set has an odd number of
-//! nodes, except in a cluster of two ([`strong_width`]).
+//! **P6.** Strong slots minimise the round trip to the nearest majority instead ([`Goal::Majority`]). A remote region may get as little as
+//! half its share. A strong set has an odd number of nodes, except in a cluster of two ([`strong_width`]).
 //!
-//! **P7.** Data movement is close to the theoretical minimum. Tests check the following:
-//!
-//! | change | eventual slots, no node at its cap | at the caps, or strong slots |
-//! |---|---|---|
-//! | one of N nodes lost | exactly its replicas move (1/N on average) | more move: see below |
-//! | one node added, or its capacity raised | replicas move only towards it | mostly towards it |
-//! | a region's weight raised | replicas move only towards that region | mostly towards it |
-//!
-//! With several replicas in a region of several zones, losing a node moves up to a tenth more on average. At the caps, a slot that finds a
-//! node full goes to the next node, and may fill that one too. Strong slots move 1.1/N on average with 5 regions, and 1.15/N with 10. With
-//! 1,000 nodes (12 slots each), many of which are at their caps, eventual slots move 1.2/N and strong slots 1.5/N.
+//! **P7.** A new table starts from the current one. A removal moves exactly the replicas of the removed nodes ([`TableInputs::repaired`]).
+//! A new node takes slots from the others of its region. If its region's share grows, other regions exchange slots too, to keep their
+//! latency ([`TableInputs::rebalanced`]): on nine regions, up to 1.6 times a node's share of the eventual slots moves, and up to three
+//! times of the strong ones. Changed round trips move nothing unless the gain is worth it ([`TableInputs::improved`]).
 //!
 //! A node's load varies by about the square root of its number of slots. With 60 nodes and width 3 (205 slots each), the cap is three to
-//! four standard deviations away and rarely reached. With 1,000 nodes (12 each), it is one standard deviation away.
+//! four standard deviations away and rarely reached. With 1,000 nodes (12 each), it is one standard deviation away. A slot that finds a
+//! node full goes to the next node, so a change then moves up to a quarter more.
 //!
 //! # Phases
 //!
@@ -77,11 +69,15 @@
 
 mod candidate;
 mod compute;
+mod continents;
 mod epoch;
 mod joins;
+mod latency;
 mod plan;
 mod quorum;
 mod recovery;
+mod region_choice;
+pub mod sample_regions;
 mod score;
 mod share;
 mod slot;
@@ -92,9 +88,10 @@ mod weight_tracker;
 mod weights;
 
 pub use candidate::{Candidate, Capacity, InvalidCapacity};
-pub use compute::{Class, compute};
+pub use compute::{Class, TableInputs, compute};
 pub use epoch::{BeginError, ClassPlacement, InvalidClass, Phase, Placement};
 pub use joins::Joins;
+pub use latency::{ExpectedLatency, Goal, expected_latencies};
 pub use plan::{Amount, NodeChange, Plan, plan};
 pub use quorum::strong_width;
 pub use recovery::Cut;

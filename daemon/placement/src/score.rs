@@ -28,12 +28,6 @@ impl NodeScorer {
         self.0.hash_code(&FixedHasher, &u64::from(slot.number()))
     }
 
-    /// The node's score for the slot if its weight were multiplied by `factor`.
-    pub(crate) fn weighted_score(&self, slot: Slot, factor: f64) -> SlotScore {
-        let capacity = Capacity::new(self.weight() * factor).unwrap_or(self.0.capacity);
-        WeightedNode::new(self.0.node.clone(), capacity).hash_code(&FixedHasher, &u64::from(slot.number()))
-    }
-
     /// The node's weight.
     pub(crate) fn weight(&self) -> f64 {
         self.0.capacity.value()

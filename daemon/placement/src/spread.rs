@@ -40,12 +40,6 @@ pub(crate) fn allocate<B: Ord + Copy>(count: usize, parts: &[GroupPart<B>]) -> V
     counts
 }
 
-/// Whether the replica `counts` are as even as possible for parts of sizes `nodes`.
-pub(crate) fn is_spread(counts: &[usize], nodes: &[usize]) -> bool {
-    let (level, _) = level(counts.iter().sum(), &nodes.iter().copied());
-    counts.iter().zip(nodes).all(|(&count, &nodes)| count == nodes.min(level) || count == nodes.min(level + 1))
-}
-
 /// The lists' first items, then their second ones, and so on.
 pub(crate) fn interleave<T: Copy>(lists: &[Vec<T>]) -> Vec<T> {
     let rounds = lists.iter().map(Vec::len).max().unwrap_or(0);
@@ -76,14 +70,6 @@ mod tests {
         let parts = [part(2, 2, 10), part(2, 1, 30), part(1, 1, 40), part(2, 2, 20)];
         assert_eq!(allocate(2, &parts), [(2, 1), (1, 1)]);
         assert_eq!(allocate(5, &parts), [(2, 1), (1, 1), (3, 2), (0, 1)]);
-    }
-
-    #[test]
-    fn an_uneven_spread_is_detected() {
-        assert!(is_spread(&[1, 1, 1, 0], &[5, 5, 5, 5]));
-        assert!(!is_spread(&[2, 1, 0, 0], &[5, 5, 5, 5]));
-        assert!(is_spread(&[1, 3, 3], &[1, 5, 5]));
-        assert!(!is_spread(&[1, 4, 2], &[1, 5, 5]));
     }
 
     #[test]

@@ -2,13 +2,13 @@
 
 use std::cmp::Reverse;
 
-use isochrone_ident::{NodeId, Region, SLOTS, Slot};
+use isochrone_ident::{NodeId, Region, Slot};
 
 use crate::score::{NodeScorer, SlotScore};
 use crate::share::{WeightedBin, cap, shares};
-use crate::spread::{GroupPart, allocate, interleave, is_spread};
+use crate::spread::{GroupPart, allocate, interleave};
 use crate::table::MEMBERS_MAX;
-use crate::{Candidate, RegionWeights};
+use crate::{Candidate, RegionWeights, SlotTable};
 
 /// One candidate in the tree.
 struct CandidateNode {
@@ -31,15 +31,19 @@ struct FailureDomain {
 /// All candidates, grouped by region and zone, with the loads assigned so far.
 pub(crate) struct CandidateTopology {
     members: Vec<NodeId>,
+    /// The index in `sites` of each member.
+    member_sites: Vec<usize>,
     names: Vec<Region>,
     regions: Vec<FailureDomain>,
     zones: Vec<FailureDomain>,
     sites: Vec<CandidateNode>,
 }
 
-/// A node in one slot's ranking. Nodes below their cap rank first, then the score decides, then the index in the tree.
+/// A node in one slot's ranking. Replicas that are kept rank first, then nodes below their cap. Then the score decides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SlotContender {
+    /// Its position among the kept replicas.
+    kept: Option<Reverse<usize>>,
     open: bool,
     score: SlotScore,
     site: Reverse<usize>,
@@ -68,7 +72,8 @@ impl CandidateTopology {
         let members: Vec<NodeId> = by_node.iter().map(|candidate| candidate.node).collect();
         let mut places: Vec<(u16, &Candidate)> = (0..).zip(by_node).collect();
         places.sort_by_key(|(member, candidate)| (&candidate.region, &candidate.zone, *member));
-        let mut topology = Self { members, names: Vec::new(), regions: Vec::new(), zones: Vec::new(), sites: Vec::new() };
+        let member_sites = vec![0; members.len()];
+        let mut topology = Self { members, member_sites, names: Vec::new(), regions: Vec::new(), zones: Vec::new(), sites: Vec::new() };
         let mut last: Option<&Candidate> = None;
         for (member, candidate) in places {
             topology.push(member, candidate, last, weights);
@@ -89,14 +94,14 @@ impl CandidateTopology {
         }
         let (region, zone) = (self.regions.len() - 1, self.zones.len() - 1);
         let weight = f64::from(candidate.capacity.hundredths()) / 100.0 * weights.step(&candidate.region).factor();
+        self.member_sites[usize::from(member)] = self.sites.len();
         self.sites.push(CandidateNode { member, region, zone, scorer: NodeScorer::new(candidate.node, weight), load: 0, cap: 0 });
         self.regions[region].grow(self.zones.len());
         self.zones[zone].grow(self.sites.len());
     }
 
     fn set_caps(&mut self, depth: usize) {
-        let regions: Vec<WeightedBin> = self.regions.iter().map(|region| self.bin(region.first..region.end)).collect();
-        for (region, share) in shares(depth as f64, &regions).into_iter().enumerate() {
+        for (region, share) in self.fair_shares(depth).into_iter().enumerate() {
             let zones = self.regions[region].first..self.regions[region].end;
             let bins: Vec<WeightedBin> = zones.clone().map(|zone| self.bin(zone..zone + 1)).collect();
             for (zone, share) in zones.zip(shares(share, &bins)) {
@@ -128,36 +133,63 @@ impl CandidateTopology {
         self.sites.iter().filter(|site| site.load > site.cap).map(|site| (site.load, site.cap)).collect()
     }
 
-    /// How many nodes there are.
-    pub(crate) const fn nodes(&self) -> usize {
-        self.members.len()
-    }
-
     /// The nodes, ascending.
     pub(crate) fn into_members(self) -> Vec<NodeId> {
         self.members
     }
 
-    /// The regions, in the order of [`CandidateTopology::region_of`].
+    /// The regions' names, in the order of their indices.
     pub(crate) fn regions(&self) -> &[Region] {
         &self.names
     }
 
-    /// The index of the contender's region.
-    pub(crate) fn region_of(&self, contender: SlotContender) -> usize {
-        self.sites[contender.site()].region
+    /// How many nodes each region has.
+    pub(crate) fn region_sizes(&self) -> impl Iterator<Item = usize> + Clone {
+        self.regions.iter().map(|region| region.nodes)
     }
 
-    /// The best nodes of each zone for a slot, at most `limit` of each.
-    pub(crate) fn rank(&self, slot: Slot, limit: usize) -> SlotRanking<'_> {
-        let tops = self.zones.iter().map(|zone| self.top(zone, slot, limit)).collect();
+    /// How many of `count` replicas each region holds on average, by its weight.
+    pub(crate) fn fair_shares(&self, count: usize) -> Vec<f64> {
+        let regions: Vec<WeightedBin> = self.regions.iter().map(|region| self.bin(region.first..region.end)).collect();
+        shares(count as f64, &regions)
+    }
+
+    /// A node's index in the tree, or `None` if it is no candidate.
+    pub(crate) fn site_of(&self, node: NodeId) -> Option<usize> {
+        self.members.binary_search(&node).ok().map(|member| self.member_sites[member])
+    }
+
+    /// The index of a node's region.
+    pub(crate) fn region_of(&self, site: usize) -> usize {
+        self.sites[site].region
+    }
+
+    /// A node's index in the members.
+    pub(crate) fn member_of(&self, site: usize) -> u16 {
+        self.sites[site].member
+    }
+
+    /// The highest ratio of a node's load in `table` to its cap.
+    pub(crate) fn peak_load(&self, table: &SlotTable) -> f64 {
+        let ratio = |(node, load): (&NodeId, u32)| Some(f64::from(load) / f64::from(self.sites[self.site_of(*node)?].cap));
+        table.members().iter().zip(table.loads()).filter_map(ratio).fold(0.0, f64::max)
+    }
+
+    /// The best nodes of each zone for a slot, at most `limit` of each. The nodes in `kept` rank first.
+    pub(crate) fn rank(&self, slot: Slot, limit: usize, kept: &[usize]) -> SlotRanking<'_> {
+        let tops = self.zones.iter().map(|zone| self.top(zone, slot, limit, kept)).collect();
         SlotRanking { topology: self, tops }
     }
 
-    fn top(&self, zone: &FailureDomain, slot: Slot, limit: usize) -> Vec<SlotContender> {
+    fn top(&self, zone: &FailureDomain, slot: Slot, limit: usize, kept: &[usize]) -> Vec<SlotContender> {
         let mut top: Vec<SlotContender> = Vec::with_capacity(limit + 1);
-        for (at, site) in self.sites[zone.first..zone.end].iter().enumerate() {
-            let contender = SlotContender { open: site.load < site.cap, score: site.scorer.score(slot), site: Reverse(zone.first + at) };
+        for (index, site) in (zone.first..).zip(&self.sites[zone.first..zone.end]) {
+            let contender = SlotContender {
+                kept: kept.iter().position(|kept| *kept == index).map(Reverse),
+                open: site.load < site.cap,
+                score: site.scorer.score(slot),
+                site: Reverse(index),
+            };
             if top.len() < limit || top.last().is_some_and(|last| contender > *last) {
                 let place = top.partition_point(|better| *better > contender);
                 top.insert(place, contender);
@@ -167,41 +199,14 @@ impl CandidateTopology {
         top
     }
 
-    /// Whether the node can take a slot that the ranking alone would not give it. It must be below its cap. If every region must hold one
-    /// of each slot's `count` replicas, the node must also be within its cap prorated over the slots so far, to leave room for those.
-    pub(crate) fn has_room(&self, contender: SlotContender, slot: Slot, count: usize) -> bool {
-        let site = &self.sites[contender.site()];
-        let in_step = || site.load * u32::from(SLOTS) <= site.cap * u32::from(slot.number());
-        contender.open && (self.regions.len() > count || in_step())
-    }
-
-    /// The contender with its node's weight multiplied by `factor`.
-    pub(crate) fn weighted_score(&self, contender: SlotContender, slot: Slot, factor: f64) -> SlotContender {
-        SlotContender { score: self.sites[contender.site()].scorer.weighted_score(slot, factor), ..contender }
-    }
-
-    /// Assigns one more slot to the node, and returns its index in the members.
-    pub(crate) fn assign(&mut self, contender: SlotContender) -> u16 {
-        let site = &mut self.sites[contender.site()];
+    /// Assigns one more slot to the node.
+    pub(crate) fn assign(&mut self, site: usize) {
+        let site = &mut self.sites[site];
         site.load += 1;
         if site.load == site.cap {
             self.zones[site.zone].open -= 1;
             self.regions[site.region].open -= 1;
         }
-        site.member
-    }
-
-    /// Whether these nodes are spread as evenly as possible over regions, and over the zones of each region.
-    pub(crate) fn is_spread(&self, set: &[SlotContender]) -> bool {
-        let count = |is_in: &dyn Fn(&CandidateNode) -> bool| set.iter().filter(|contender| is_in(&self.sites[contender.site()])).count();
-        let regions: Vec<usize> = (0..self.regions.len()).map(|region| count(&|site| site.region == region)).collect();
-        let sizes: Vec<usize> = self.regions.iter().map(|region| region.nodes).collect();
-        let zones_spread = |region: &FailureDomain| {
-            let counts: Vec<usize> = (region.first..region.end).map(|zone| count(&|site| site.zone == zone)).collect();
-            let sizes: Vec<usize> = self.zones[region.first..region.end].iter().map(|zone| zone.nodes).collect();
-            is_spread(&counts, &sizes)
-        };
-        is_spread(&regions, &sizes) && self.regions.iter().zip(regions).all(|(region, count)| count < 2 || zones_spread(region))
     }
 }
 
@@ -214,11 +219,20 @@ impl FailureDomain {
 }
 
 impl SlotRanking<'_> {
-    /// Picks the slot's `count` replicas with an even spread (P2), in order of preference: the first of each region in rank order, then the
-    /// second of each, and so on. `count` must not exceed the number of nodes or the ranking's limit.
-    pub(crate) fn pick(&self, count: usize) -> Vec<SlotContender> {
+    /// The indices of the regions, best first.
+    pub(crate) fn regions(&self) -> Vec<usize> {
         let regions = &self.topology.regions;
-        let parts: Vec<_> = regions.iter().map(|region| part(region, self.best(region))).collect();
+        let mut ranked = Vec::from_iter(0..regions.len());
+        ranked.sort_by_cached_key(|&region| Reverse(self.best(&regions[region])));
+        ranked
+    }
+
+    /// Picks the slot's `count` replicas with an even spread (P2), in order of preference: the first of each region in rank order, then the
+    /// second of each, and so on. The `chosen` regions rank first (P3). `count` must not exceed the number of nodes or the ranking's limit.
+    pub(crate) fn pick(&self, count: usize, chosen: &[usize]) -> Vec<SlotContender> {
+        let regions = &self.topology.regions;
+        let region_part = |(index, region)| part(region, chosen.contains(&index), self.best(region));
+        let parts: Vec<_> = regions.iter().enumerate().map(region_part).collect();
         let lists = allocate(count, &parts).into_iter().map(|(region, count)| self.pick_in(&regions[region], count));
         interleave(&lists.collect::<Vec<_>>())
     }
@@ -229,7 +243,7 @@ impl SlotRanking<'_> {
         if count == 1 {
             return self.best(region).into_iter().collect();
         }
-        let parts: Vec<_> = zones.iter().zip(tops).map(|(zone, top)| part(zone, top.first().copied())).collect();
+        let parts: Vec<_> = zones.iter().zip(tops).map(|(zone, top)| part(zone, false, top.first().copied())).collect();
         let lists = allocate(count, &parts).into_iter().map(|(zone, count)| tops[zone][..count].to_vec());
         interleave(&lists.collect::<Vec<_>>())
     }
@@ -239,6 +253,8 @@ impl SlotRanking<'_> {
     }
 }
 
-fn part(run: &FailureDomain, best: Option<SlotContender>) -> GroupPart<Option<SlotContender>> {
-    GroupPart { nodes: run.nodes, open: run.open, best }
+fn part(domain: &FailureDomain, is_chosen: bool, best: Option<SlotContender>) -> GroupPart<(bool, Option<SlotContender>)> {
+    // The load of a chosen region, or of a kept replica, has been counted already.
+    let is_counted = is_chosen || best.is_some_and(|best| best.kept.is_some());
+    GroupPart { nodes: domain.nodes, open: if is_counted { domain.nodes } else { domain.open }, best: (is_chosen, best) }
 }

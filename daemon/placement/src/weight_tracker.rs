@@ -1,4 +1,5 @@
-//! Rule P3: derives region weights from measured round trips and traffic, with hysteresis so that they rarely change.
+//! Region weights as releases up to 0.5.0 derived them from round trips and traffic. The daemon does not use this module. It is kept
+//! because its types are released.
 //!
 //! ```text
 //!   samples --mean--> windows of 5 min --median of 3--> factor --20 % steps--> wanted step --held 30 min--> change

@@ -1,4 +1,4 @@
-//! Region weights, as the council stores them (P3), and the round trips that they come from.
+//! The round trips between regions, and the region weights that the tables of releases up to 0.5.0 have.
 
 use std::collections::BTreeMap;
 
@@ -139,8 +139,7 @@ impl RoundTrips {
         self.0.is_empty()
     }
 
-    /// Returns these round trips, keeping the `previous` value for each pair that changed by at most 20 %. Apply this to the input of P6,
-    /// or jitter will move data.
+    /// Returns these round trips, keeping the `previous` value for each pair that changed by at most 20 %. This filters out jitter (P3).
     #[must_use]
     pub fn settled(&self, previous: &Self) -> Self {
         let keep = |old: u32, new: u32| u64::from(old.abs_diff(new)) * 5 <= u64::from(old);

@@ -3,23 +3,10 @@
 use std::time::Duration;
 
 use isochrone_ident::{ClusterName, NodeId, Region};
+use isochrone_placement::sample_regions::{NAMES, round_trip_ms};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-/// One-way delays between regions in microseconds: half of the round trips that Azure publishes (95th percentile).
-const ONE_WAY_US: [(&str, &str, u64); 10] = [
-    ("us-east", "eu-west", 37_500),
-    ("us-east", "ap-northeast", 82_500),
-    ("eu-west", "ap-northeast", 116_000),
-    ("us-west", "us-east", 36_500),
-    ("us-west", "eu-west", 69_000),
-    ("us-west", "ap-northeast", 55_000),
-    ("sa-east", "us-east", 60_000),
-    ("sa-east", "us-west", 85_000),
-    ("sa-east", "eu-west", 88_000),
-    ("sa-east", "ap-northeast", 135_000),
-];
-const REGIONS: [&str; 5] = ["us-east", "eu-west", "ap-northeast", "us-west", "sa-east"];
 /// One-way delay inside a region, in microseconds.
 const INTRA_REGION_US: u64 = 500;
 
@@ -67,9 +54,9 @@ impl Shape {
     #[must_use]
     pub fn of(regions: usize, each: usize, joins_late: bool, seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed ^ 0x1d);
-        let mut places: Vec<(usize, &str)> = (0..each).flat_map(|n| REGIONS[..regions].iter().map(move |r| (n, *r))).collect();
+        let mut places: Vec<(usize, &str)> = (0..each).flat_map(|n| NAMES[..regions].iter().map(move |r| (n, *r))).collect();
         if joins_late {
-            places.push((each, REGIONS[regions - 1]));
+            places.push((each, NAMES[regions - 1]));
         }
         let nodes = places.into_iter().map(|(n, region)| NodeSpec {
             name: format!("{region}-{n}"),
@@ -82,9 +69,10 @@ impl Shape {
     /// The one-way delay between two nodes.
     #[must_use]
     pub fn delay(&self, a: usize, b: usize) -> Duration {
-        let (a, b) = (self.nodes[a].region.as_str(), self.nodes[b].region.as_str());
-        let listed = ONE_WAY_US.iter().find(|(x, y, _)| (*x, *y) == (a, b) || (*x, *y) == (b, a));
-        Duration::from_micros(listed.map_or(INTRA_REGION_US, |(_, _, us)| *us))
+        let index = |spec: &NodeSpec| NAMES.iter().position(|name| *name == spec.region.as_str());
+        let regions = self.nodes.iter().filter_map(index).max().map_or(0, |last| last + 1);
+        let round_trip_ms = round_trip_ms(regions, self.nodes[a].region.as_str(), self.nodes[b].region.as_str());
+        Duration::from_micros(round_trip_ms.map_or(INTRA_REGION_US, |ms| u64::from(ms) * 500))
     }
 
     /// Whether a node is there from the start.
@@ -100,9 +88,9 @@ mod tests {
 
     #[test]
     fn every_pair_of_regions_has_its_delay() {
-        let shape = Shape::of(5, 1, false, 1);
-        for a in 0..5 {
-            for b in 0..5 {
+        let shape = Shape::of(9, 1, false, 1);
+        for a in 0..9 {
+            for b in 0..9 {
                 assert_eq!(shape.delay(a, b) == Duration::from_micros(INTRA_REGION_US), a == b, "{a} {b}");
             }
         }

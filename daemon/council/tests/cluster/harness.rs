@@ -53,6 +53,9 @@ struct Links {
     recorded: Vec<(NodeId, Vec<u8>)>,
     /// Messages in these directions are dropped.
     cut: BTreeSet<(NodeId, NodeId)>,
+    /// The round trips that the members observe, if not those of their messages.
+    reported: Option<RoundTrips>,
+    is_upgrading: bool,
 }
 
 /// One-way delays are half of the round trips between the regions.
@@ -71,6 +74,14 @@ fn one_way(a: &Region, b: &Region) -> Duration {
 pub(crate) struct Net(Arc<Mutex<Links>>);
 
 impl Net {
+    pub(crate) fn report(&self, round_trips: RoundTrips) {
+        self.0.lock().unwrap().reported = Some(round_trips);
+    }
+
+    pub(crate) fn set_upgrading(&self, is_upgrading: bool) {
+        self.0.lock().unwrap().is_upgrading = is_upgrading;
+    }
+
     fn delay(&self, from: NodeId, to: NodeId) -> Duration {
         let links = self.0.lock().unwrap();
         one_way(&links.regions[&from], &links.regions[&to])
@@ -131,6 +142,9 @@ struct FakeObservations {
 impl Observations for FakeObservations {
     fn round_trips(&self) -> RoundTrips {
         let links = self.net.0.lock().unwrap();
+        if let Some(reported) = &links.reported {
+            return reported.clone();
+        }
         let mut seen = RoundTrips::default();
         for a in links.regions.values() {
             for b in links.regions.values() {
@@ -139,8 +153,8 @@ impl Observations for FakeObservations {
         }
         seen
     }
-    fn traffic(&self) -> BTreeMap<Region, u64> {
-        BTreeMap::new()
+    fn places_by_latency(&self) -> bool {
+        !self.net.0.lock().unwrap().is_upgrading
     }
     fn alive(&self, node: NodeId) -> bool {
         self.net.0.lock().unwrap().running.contains_key(&node)

@@ -1,6 +1,7 @@
 //! Clusters of councils in virtual time.
 #![allow(clippy::unwrap_used)] // a panic is how a test reports failure
 
+mod epochs;
 mod harness;
 mod recovery;
 
@@ -475,23 +476,6 @@ async fn a_journal_of_another_cluster_does_not_start() {
     cluster.stop(1).await;
     let error = cluster.start_as(member(1, "us"), "other").await.err().unwrap();
     assert!(matches!(error, StartError::OtherCluster { .. }), "{error}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn weights_follow_the_round_trips_once_they_have_held_for_half_an_hour() {
-    let cluster = Cluster::of(24, &THREE).await;
-    cluster.settle(1).await;
-    let before = cluster.node(1).state();
-    sleep(Duration::from_secs(35 * 60)).await;
-    assert_eq!(cluster.node(1).state().basis, before.basis, "not before it has held (P3)");
-    sleep(Duration::from_secs(20 * 60)).await;
-    let after = cluster.node(1).state();
-    assert_ne!(after.weights, before.weights, "the regions are not equally far");
-    cluster.settle(1).await;
-    assert!(cluster.node(1).state().placement.eventual.epoch > before.placement.eventual.epoch);
-    let settled = cluster.node(1).state().basis;
-    sleep(Duration::from_secs(60 * 60)).await;
-    assert_eq!(cluster.node(1).state().basis, settled, "and then rests");
 }
 
 #[test]

@@ -62,7 +62,7 @@ mod tests {
 
     /// The time that ten steps of 2 ms take.
     async fn ten_steps(has_clients: bool, longest: Duration) -> u128 {
-        let traffic = RegionTraffic::new(Region::new("here").expect("a name"));
+        let traffic = RegionTraffic::new();
         let (mut throttle, began) = (ScanThrottle::new(&traffic, longest), Instant::now());
         for _ in 0..10 {
             sleep(Duration::from_millis(2)).await;

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use isochrone_command::admin::ReplicaView;
-use isochrone_gossip::Liveness;
+use isochrone_gossip::{Liveness, Mesh};
 use isochrone_ident::NodeId;
+use isochrone_placement::RoundTrips;
 use tokio::time::Instant;
 
 use crate::cluster::local::LocalNode;
@@ -46,4 +47,13 @@ pub(crate) async fn wait_for_peer(local: &LocalNode, peer: NodeId, pause: Durati
             return;
         }
     }
+}
+
+/// The round trips between regions, as the mesh has measured them (M6).
+pub(crate) fn measured_round_trips(mesh: &Mesh) -> RoundTrips {
+    let mut round_trips = RoundTrips::default();
+    for (a, b, round_trip) in mesh.round_trips().cells() {
+        round_trips.insert(a, b, u32::try_from(round_trip.as_micros()).unwrap_or(u32::MAX));
+    }
+    round_trips
 }

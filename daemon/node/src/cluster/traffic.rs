@@ -1,35 +1,24 @@
-//! Counts client requests per region. The counts are an input to the regions' placement weights (P3).
+//! Counts this node's client requests, and samples their keys.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
-use isochrone_ident::{Namespace, NodeId, Region, lock};
+use isochrone_ident::Namespace;
 
 use super::key_sample::{KeySample, KeySampler, SampledRequest};
 
-/// The request counts of this node and of the members that send it heartbeats. Clones share the same counts.
+/// Clones share the same counts.
 #[derive(Clone)]
 pub(crate) struct RegionTraffic(Arc<TrafficCounts>);
 
 struct TrafficCounts {
-    region: Region,
     own_total: AtomicU64,
     sampler: KeySampler,
-    others: Mutex<BTreeMap<NodeId, MemberCount>>,
-}
-
-/// One member's request count. The reported count (`last`) resets when the member restarts, but `total` does not.
-struct MemberCount {
-    region: Region,
-    total: u64,
-    last: u64,
 }
 
 impl RegionTraffic {
-    /// Creates zeroed counts for a node in `region`.
-    pub(crate) fn new(region: Region) -> Self {
-        Self(Arc::new(TrafficCounts { region, own_total: AtomicU64::new(0), sampler: KeySampler::new(), others: Mutex::default() }))
+    pub(crate) fn new() -> Self {
+        Self(Arc::new(TrafficCounts { own_total: AtomicU64::new(0), sampler: KeySampler::new() }))
     }
 
     /// Counts one client request to this node.
@@ -52,38 +41,5 @@ impl RegionTraffic {
     /// The number of client requests to this node since it started.
     pub(crate) fn own_total(&self) -> u64 {
         self.0.own_total.load(Ordering::Relaxed)
-    }
-
-    /// Records a member's report that it has received `requests` requests since it started.
-    pub(crate) fn record_peer_total(&self, node: NodeId, region: &Region, requests: u64) {
-        let mut others = lock(&self.0.others);
-        let count = others.entry(node).or_insert_with(|| MemberCount { region: region.clone(), total: 0, last: 0 });
-        count.total += if requests >= count.last { requests - count.last } else { requests };
-        count.last = requests;
-    }
-
-    /// The totals by region. They never decrease.
-    pub(crate) fn by_region(&self) -> BTreeMap<Region, u64> {
-        let mut totals = BTreeMap::from([(self.0.region.clone(), self.own_total())]);
-        for count in lock(&self.0.others).values() {
-            *totals.entry(count.region.clone()).or_default() += count.total;
-        }
-        totals
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_member_restart_does_not_lower_its_total() {
-        let region = |name| Region::new(name).expect("a region");
-        let traffic = RegionTraffic::new(region("us-east"));
-        traffic.count();
-        for requests in [5, 9, 2] {
-            traffic.record_peer_total(NodeId(7), &region("eu-west"), requests);
-        }
-        assert_eq!(traffic.by_region(), BTreeMap::from([(region("us-east"), 1), (region("eu-west"), 11)]));
     }
 }

@@ -184,8 +184,7 @@ impl ReplicationReceiver {
         match message {
             ReplicationMessage::Piece { .. } => Ok(FrameWork::Nothing),
             ReplicationMessage::Compressed { .. } => Err(ExchangeError::Protocol("a batch is compressed twice")),
-            ReplicationMessage::Heartbeat { heard, epoch, requests } => {
-                self.local.traffic.record_peer_total(peer.node, &peer.region, requests);
+            ReplicationMessage::Heartbeat { heard, epoch, .. } => {
                 Ok(FrameWork::Ordered(Box::pin(std::future::ready(FrameDone::Watermarks(heard, epoch)))))
             }
             ReplicationMessage::Lapsed { through } => Ok(FrameWork::CatchUp(through)),

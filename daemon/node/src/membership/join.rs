@@ -1,22 +1,23 @@
 //! Joins or bootstraps a cluster, and applies the council's decisions to this node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use isochrone_config::{ClusterSpec, Retention};
 use isochrone_council::{Command, JoinError, Observations, ProposeError, Refusal};
 use isochrone_gossip::{Call, Liveness, Mesh, Traffic as Class};
-use isochrone_ident::{Hlc, Namespace, NodeId, Region, Slot, lock};
+use isochrone_ident::{Hlc, Namespace, NodeId, Slot, lock};
 use isochrone_placement::RoundTrips;
 use isochrone_store::internal::{CachePolicy, ReplicaStore};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::start_over::StartOver;
-use crate::cluster::traffic::RegionTraffic;
+use crate::cluster::format::LATENCY_TABLES;
+use crate::cluster::peers::measured_round_trips;
 use crate::cluster::view::ClusterView;
 use crate::eventual::sender;
 use crate::membership::ClusterMembership;
@@ -29,25 +30,21 @@ use crate::wire::wire_error;
 /// Above this many members, the log advises a sparse mesh.
 const FULL_MESH_ADVISED_MAX: usize = 16;
 
-/// The council driver's view of the cluster: the mesh's measurements and the members' request counts.
+/// The council driver's view of the cluster: the mesh's measurements.
 pub(crate) struct MeshObservations {
     pub(crate) mesh: Mesh,
     pub(crate) me: NodeId,
-    pub(crate) traffic: RegionTraffic,
+    /// The cluster format that may be written.
+    pub(crate) format: Arc<AtomicU32>,
 }
 
 impl Observations for MeshObservations {
     fn round_trips(&self) -> RoundTrips {
-        let mut round_trips = RoundTrips::default();
-        for (a, b, round_trip) in self.mesh.round_trips().cells() {
-            round_trips.insert(a, b, u32::try_from(round_trip.as_micros()).unwrap_or(u32::MAX));
-        }
-        round_trips
+        measured_round_trips(&self.mesh)
     }
 
-    /// The counts arrive with replication heartbeats. If idle streams are closed, most are missing, so none are used.
-    fn traffic(&self) -> BTreeMap<Region, u64> {
-        if self.mesh.tuning().keeps_idle_streams { self.traffic.by_region() } else { BTreeMap::new() }
+    fn places_by_latency(&self) -> bool {
+        self.format.load(Ordering::Acquire) >= LATENCY_TABLES
     }
 
     fn has_sparse_mesh(&self) -> bool {

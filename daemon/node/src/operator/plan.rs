@@ -1,17 +1,17 @@
 //! Rule P5: predicts how many keys and bytes a change of the members or of the replica count would move.
 //!
 //! Any daemon can compute a plan from its own data. It counts the slots that it is a replica of, and assumes that the other slots hold
-//! their average. The plan reports how many slots were counted. It covers the eventual slots and uses the current weights (P3). If slots
-//! are already moving, it starts from the target of that move.
+//! their average. The plan reports how many slots were counted. It covers the eventual slots and uses the round trips that this daemon knows (P3). If
+//! slots are already moving, it starts from the target of that move.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
 use isochrone_command::admin::OperatorRefusal;
 use isochrone_config::{Change as FileChange, REPLICAS_MAX};
-use isochrone_council::ClusterState;
+use isochrone_council::{ClusterState, NextTables};
 use isochrone_ident::{NodeId, Region, Slot, Zone};
-use isochrone_placement::{Candidate, Capacity, Class, Plan, compute, plan};
+use isochrone_placement::{Candidate, Capacity, Plan, plan};
 use serde_json::{Value, json};
 
 use crate::operator::AdminService;
@@ -83,51 +83,33 @@ fn parse_capacity(text: &str) -> Result<Capacity, InvalidChange> {
     Capacity::new(hundredths).map_err(|_| InvalidChange::Capacity)
 }
 
-/// The inputs from which a slot table is computed.
-struct PlacementInputs {
-    candidates: Vec<Candidate>,
-    width: u8,
-}
-
-impl PlacementInputs {
-    fn of(state: &ClusterState) -> Self {
-        let candidates = state.members.values().map(|member| Candidate {
-            node: member.node,
-            region: member.region.clone(),
-            zone: member.zone.clone(),
-            capacity: member.capacity,
-        });
-        Self { candidates: candidates.collect(), width: state.file.width }
-    }
-
-    fn change(&mut self, change: PlannedChange) -> Result<(), OperatorRefusal> {
-        match change {
-            PlannedChange::Replicas(width) => self.width = width,
-            PlannedChange::Capacity(node, capacity) => self.member(node)?.capacity = capacity,
-            PlannedChange::Remove(node) => {
-                self.member(node)?;
-                self.candidates.retain(|candidate| candidate.node != node);
-                if self.candidates.is_empty() {
+impl PlannedChange {
+    /// The inputs of the tables after this change.
+    fn applied_to(self, mut next: NextTables<'_>) -> Result<NextTables<'_>, OperatorRefusal> {
+        let position = |node: NodeId| {
+            let position = next.candidates.iter().position(|candidate| candidate.node == node);
+            position.ok_or_else(|| OperatorRefusal::NotFound(format!("node {node} is not a member")))
+        };
+        match self {
+            Self::Replicas(width) => next.width = width,
+            Self::Capacity(node, capacity) => {
+                let position = position(node)?;
+                next.candidates[position].capacity = capacity;
+            }
+            Self::Remove(node) => {
+                position(node)?;
+                if next.candidates.len() == 1 {
                     return Err(OperatorRefusal::Conflict("the last member can't be removed".to_owned()));
                 }
+                return Ok(next.without(&BTreeSet::from([node])));
             }
-            PlannedChange::Add { region, zone, capacity } => {
-                let node = self.unused_id();
-                self.candidates.push(Candidate { node, region, zone, capacity });
+            Self::Add { region, zone, capacity } => {
+                // The new member's real id will get different slots, but about as many.
+                let node = (1..).map(NodeId).find(|node| position(*node).is_err()).unwrap_or(NodeId(0));
+                next.candidates.push(Candidate { node, region, zone, capacity });
             }
         }
-        Ok(())
-    }
-
-    fn member(&mut self, node: NodeId) -> Result<&mut Candidate, OperatorRefusal> {
-        let found = self.candidates.iter_mut().find(|candidate| candidate.node == node);
-        found.ok_or_else(|| OperatorRefusal::NotFound(format!("node {node} is not a member")))
-    }
-
-    /// Returns a placeholder id for a new member. Its real id will get different slots, but about as many.
-    fn unused_id(&self) -> NodeId {
-        let taken = |node: &NodeId| self.candidates.iter().any(|candidate| candidate.node == *node);
-        (1..).map(NodeId).find(|node| !taken(node)).unwrap_or(NodeId(0))
+        Ok(next)
     }
 }
 
@@ -179,10 +161,9 @@ impl AdminService {
     fn plan_of(&self, change: PlannedChange) -> Result<Value, OperatorRefusal> {
         let state = self.local.council.state();
         let class = &state.placement.eventual;
-        let mut inputs = PlacementInputs::of(&state);
-        inputs.change(change)?;
+        let inputs = change.applied_to(self.local.council.next_tables(&state))?;
         let old = class.next().unwrap_or(class.current());
-        let new = compute(&inputs.candidates, &state.weights, inputs.width, Class::Eventual);
+        let new = inputs.eventual();
         let contents = self.contents();
         let moves = plan(old, &new, |slot| contents.of(slot));
         let mut value = plan_value(&moves, &inputs.candidates, &state);
@@ -221,7 +202,7 @@ fn plan_value(moves: &Plan, candidates: &[Candidate], state: &ClusterState) -> V
 
 #[cfg(test)]
 mod tests {
-    use isochrone_placement::{Amount, SlotTable};
+    use isochrone_placement::{Amount, Class, SlotTable, compute};
 
     use super::*;
 
@@ -251,13 +232,16 @@ mod tests {
 
     #[test]
     fn p5_a_change_is_made_to_the_members_or_refused() {
-        let mut inputs = PlacementInputs { candidates: vec![candidate(1), candidate(3)], width: 3 };
-        inputs.change("add=ap".parse().expect("a change")).expect("can be made");
+        let state = ClusterState::new(isochrone_ident::ClusterName::new("test").expect("a name"));
+        let mut inputs = NextTables::new(&state, &isochrone_council::NoObservations);
+        inputs.candidates = vec![candidate(1), candidate(3)];
+        inputs = "add=ap".parse::<PlannedChange>().expect("a change").applied_to(inputs).expect("can be made");
         assert_eq!(inputs.candidates[2].node, NodeId(2), "an id that no member has");
-        assert!(matches!(inputs.change(PlannedChange::Remove(NodeId(9))), Err(OperatorRefusal::NotFound(_))));
-        inputs.change(PlannedChange::Remove(NodeId(2))).expect("can be made");
-        inputs.change(PlannedChange::Remove(NodeId(3))).expect("can be made");
-        assert!(matches!(inputs.change(PlannedChange::Remove(NodeId(1))), Err(OperatorRefusal::Conflict(_))));
+        assert!(matches!(PlannedChange::Remove(NodeId(9)).applied_to(inputs.clone()), Err(OperatorRefusal::NotFound(_))));
+        for node in [2, 3] {
+            inputs = PlannedChange::Remove(NodeId(node)).applied_to(inputs).expect("can be made");
+        }
+        assert!(matches!(PlannedChange::Remove(NodeId(1)).applied_to(inputs), Err(OperatorRefusal::Conflict(_))));
     }
 
     #[test]

@@ -141,7 +141,7 @@ pub(crate) enum ReplicationMessage {
         heard: ReportedWatermarks,
         /// The placement epoch under which the sender chose what to send.
         epoch: Epoch,
-        /// The number of client requests that the sender has received since it started (P3).
+        /// The number of client requests that the sender has received since it started. Only release 0.5.0 reads it.
         requests: u64,
     },
     /// The sender trimmed its log up to and including `through` before the receiver had all of it. The receiver must run anti-entropy with

@@ -2,6 +2,7 @@
 
 mod clusters;
 mod hostile;
+mod latency;
 mod lookup;
 mod movement;
 mod ranking;

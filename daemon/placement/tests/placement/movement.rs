@@ -1,6 +1,6 @@
 //! Rule P7: how much data a cluster change moves, compared with the theoretical minimum.
 
-use crate::clusters::{cluster, lost_and_gained, round_trips_of_five, without};
+use crate::clusters::{cluster, lost_and_gained, without};
 use isochrone_ident::{Region, Slot};
 use isochrone_placement::{Candidate, Capacity, Class, RegionWeights, SlotTable, WeightStep, compute};
 
@@ -55,16 +55,6 @@ fn p7_at_the_caps_a_loss_moves_a_quarter_more_on_average() {
     assert!(full > 50, "only {full} of 1,000 nodes are at their cap of 16");
     let (mean, greatest) = movement(&candidates, 40, |candidates| eventual(candidates, 3));
     assert!(mean <= 1.25 && greatest <= 2.0, "{mean} {greatest}");
-}
-
-#[test]
-fn p7_for_strong_slots_a_loss_moves_a_tenth_more_on_average() {
-    let round_trips = round_trips_of_five();
-    let strong = |candidates: &[Candidate]| compute(candidates, &RegionWeights::default(), 3, Class::Strong { round_trips: &round_trips });
-    for nodes in [1, 3, 12] {
-        let (mean, greatest) = movement(&cluster(5, 1, nodes, |_| 100), nodes.div_ceil(4), strong);
-        assert!(mean <= 1.1 && greatest <= 1.2, "{nodes} nodes a region: {mean} {greatest}");
-    }
 }
 
 #[test]

@@ -172,14 +172,3 @@ fn p6_without_measurements_or_choice_the_ranking_decides() {
         assert_eq!(strong, compute(&candidates, &RegionWeights::default(), 3, Class::Eventual));
     }
 }
-
-#[test]
-fn p6_a_tiny_latency_difference_moves_nothing() {
-    let candidates = cluster(5, 1, 4, |_| 100);
-    let trips = |last: u32| -> RoundTrips {
-        let all = (0..5).flat_map(|a| (a..5).map(move |b| (a, b)));
-        all.map(|(a, b)| (region(a), region(b), if (a, b) == (3, 4) { last } else { 100_000 })).collect()
-    };
-    let strong = |last| compute(&candidates, &RegionWeights::default(), 3, Class::Strong { round_trips: &trips(last) });
-    assert_eq!(strong(99_000), strong(100_000));
-}
