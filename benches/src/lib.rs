@@ -62,6 +62,7 @@ pub mod mix;
 pub mod moving;
 pub mod overload;
 pub mod pace;
+pub mod placement;
 pub mod process;
 pub mod proxy;
 pub mod rates;

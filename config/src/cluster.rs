@@ -18,7 +18,8 @@ use crate::declaration::FromRow;
 use crate::hidden_origins::{fit, hide_origins, plain_text, without_origins};
 use crate::layers::merge;
 use crate::namespace::{
-    BUILT_IN, CacheSettings, NamespaceReplication, NamespaceSpec, REPLICAS_DEFAULT, RESERVED, RawNamespace, built_in, namespace_rules,
+    BUILT_IN, CacheSettings, Mode, NamespacePlacement, NamespaceReplication, NamespaceSpec, REPLICAS_DEFAULT, REPLICAS_MAX, RESERVED,
+    RawNamespace, built_in, namespace_rules,
 };
 use crate::node::deserialization_failed;
 use crate::origin_rules::origin_problems;
@@ -44,6 +45,9 @@ pub struct ClusterSpec {
     /// The namespaces whose tables have one of these settings.
     cache_settings: BTreeMap<Namespace, CacheSettings>,
     replication: BTreeMap<Namespace, NamespaceReplication>,
+    placements: BTreeMap<Namespace, NamespacePlacement>,
+    /// The settings of namespaces that need file level 10, as far as the file has them.
+    level_10_settings: Vec<(Namespace, &'static str)>,
     removed_namespaces: Option<BTreeSet<Namespace>>,
     /// Bearer tokens that every daemon accepts.
     pub tokens: Vec<Token>,
@@ -73,6 +77,8 @@ impl Default for ClusterSpec {
             namespaces: built_in.collect(),
             cache_settings: BTreeMap::new(),
             replication: BTreeMap::new(),
+            placements: BTreeMap::new(),
+            level_10_settings: Vec::new(),
             removed_namespaces: None,
             tokens: Vec::new(),
             sites: SiteList::default(),
@@ -90,7 +96,30 @@ impl ClusterSpec {
         self.cache_settings.get(table_name(name)).copied().unwrap_or_default()
     }
 
-    /// Returns what a namespace's writes send to other regions.
+    /// Returns where a namespace's replicas are. `None` if its table has none of these settings.
+    #[must_use]
+    pub fn placement(&self, name: &Namespace) -> Option<&NamespacePlacement> {
+        self.placements.get(table_name(name))
+    }
+
+    /// Advice on valid settings that probably do not do what the operator wants.
+    #[must_use]
+    pub fn notes(&self) -> Vec<String> {
+        let lacks_lease = |namespace: &&NamespaceSpec| {
+            let is_decided = self.level_10_settings.contains(&(namespace.name.clone(), "write_lease"));
+            namespace.mode == Mode::Eventual && namespace.max_staleness.is_some() && !is_decided
+        };
+        let note = |namespace: &NamespaceSpec| {
+            format!(
+                "note: namespace {} has max_staleness, so one dead daemon fails its reads in every region. Add write_lease = true to \
+                 prevent that, or write_lease = false if a partitioned minority must keep writing",
+                namespace.name
+            )
+        };
+        self.namespaces().filter(lacks_lease).map(note).collect()
+    }
+
+    /// Returns how a namespace's writes are replicated.
     #[must_use]
     pub fn replication(&self, name: &Namespace) -> NamespaceReplication {
         self.replication.get(table_name(name)).copied().unwrap_or_default()
@@ -214,11 +243,11 @@ impl ClusterSpec {
         Self { sites: SiteList(sites), written_origins: WrittenOrigins::new(sources), ..self }
     }
 
-    /// The number of replicas that the placement must rank: the maximum over all namespaces, from 1 to [`crate::REPLICAS_MAX`].
+    /// The number of replicas that one table for all namespaces must rank: the maximum over them, from 1 to [`crate::REPLICAS_MAX`].
     /// A namespace with fewer replicas uses the first ones.
     #[must_use]
     pub fn replica_width(&self) -> u8 {
-        self.namespaces.values().map(|namespace| namespace.replicas).max().unwrap_or(REPLICAS_DEFAULT)
+        self.namespaces.values().map(|namespace| namespace.replicas).max().unwrap_or(REPLICAS_DEFAULT).min(REPLICAS_MAX)
     }
 
     /// Whether the file is meant for that cluster.
@@ -309,12 +338,23 @@ fn build_spec(written: RawCluster) -> ClusterSpec {
             let settings = CacheSettings { evicts_only_expiring, is_memory_only: namespace.disk == Some(false) };
             spec.cache_settings.insert(namespace.name.clone(), settings);
         }
-        if namespace.replicate.is_some() || namespace.compress.is_some() {
-            let sends_only_keys = namespace.replicate.as_deref() == Some("keys");
-            let replication = NamespaceReplication { sends_only_keys, is_uncompressed: namespace.compress == Some(false) };
+        spec.level_10_settings.extend(namespace.placement_settings().map(|setting| (namespace.name.clone(), setting)));
+        if namespace.placement() != NamespacePlacement::default() {
+            spec.placements.insert(namespace.name.clone(), namespace.placement());
+        }
+        if namespace.write_lease.is_some() {
+            spec.level_10_settings.push((namespace.name.clone(), "write_lease"));
+        }
+        if namespace.replicate.is_some() || namespace.compress.is_some() || namespace.write_lease.is_some() {
+            let replication = NamespaceReplication {
+                sends_only_keys: namespace.replicate.as_deref() == Some("keys"),
+                is_uncompressed: namespace.compress == Some(false),
+                needs_write_lease: namespace.write_lease == Some(true),
+            };
             spec.replication.insert(namespace.name.clone(), replication);
         }
         let RawNamespace { name, mode, replicas, ttl_default, ttl_max, value_bytes, max_staleness, set_members, .. } = namespace;
+        let replicas = replicas.unwrap_or(REPLICAS_DEFAULT);
         spec.namespaces.insert(
             name.clone(),
             NamespaceSpec { name, mode, keeping, replicas, ttl_default, ttl_max, value_bytes, max_staleness, set_members },

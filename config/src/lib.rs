@@ -85,7 +85,7 @@ pub use cluster_keys::CLUSTER;
 pub use deprecated::{OriginSpec, RouteExtensions, RouteSpec, RuleMatch, RuleSpec, SharedSite, SiteSpec};
 pub use hidden_origins::{hide_origins, reveal_origins, stored_text};
 pub use key_spec::{KeySpec, Kind, Reload};
-pub use namespace::{CacheSettings, Mode, NamespaceReplication, NamespaceSpec, REPLICAS_MAX, RESERVED, Retention};
+pub use namespace::{CacheSettings, Mode, NamespacePlacement, NamespaceReplication, NamespaceSpec, REPLICAS_MAX, RESERVED, Retention};
 pub use node::{KeyChange, Loaded, Provenance, ReloadDiff, reload_diff};
 pub use origin::{
     BalanceSpec, CacheKeySpec, CacheProfile, HealthSpec, Isolation, PurgeSpec, QueryKeySpec, RateLimitSpec, SetCookieSpec, TransferSpec,

@@ -1,8 +1,9 @@
 //! `[[namespace]]` in the cluster file, and the built-in namespaces.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use isochrone_ident::{CACHE, Namespace};
+use isochrone_ident::{CACHE, Namespace, Region};
 use serde::{Deserialize, Serialize};
 
 use crate::declaration::declare_settings;
@@ -71,10 +72,32 @@ declare_settings! {
         },
         "replicas" {
             doc: "The number of daemons that store each key. They are in different regions if there are enough regions. Three replicas \
-                  survive the loss of any one.",
+                  survive the loss of any one. Defaults to 3, unless replicas_per_region is set. In a strong namespace it is at most 7, and \
+                  cannot be changed.",
+            kind: Kind::Integer { min: 1, max: 32 },
+            with: example("3"),
+            field replicas: Option<u8>,
+        },
+        "replicas_per_region" {
+            doc: "How many replicas of an eventual key a region holds. Without replicas, every allowed region holds that many, so 1 puts \
+                  a replica next to every client. With replicas, which must be a multiple of it, each key is in only some regions.",
             kind: Kind::Integer { min: 1, max: 7 },
-            with: default("3"),
-            field replicas: u8,
+            with: example("1"),
+            field replicas_per_region: Option<u8>,
+        },
+        "regions" {
+            doc: "The regions that hold the replicas of an eventual namespace. Daemons elsewhere still serve it, and keep read copies and \
+                  undelivered writes. If unset, all regions do.",
+            kind: Kind::List { item: &Kind::Text(Shape::Region), max: 64 },
+            with: example("eu-west, eu-central, eu-north"),
+            field regions: Option<Vec<Region>>,
+        },
+        "follow_traffic" {
+            doc: "Whether the replicas of an eventual namespace move to the regions that used it in the last day, as far as those have the \
+                  space. Defaults to false.",
+            kind: Kind::Bool,
+            with: example("true"),
+            field follow_traffic: Option<bool>,
         },
         "ttl_default" {
             doc: "The TTL of a key whose write sets none. If unset, ttl_max applies, and without that such keys never expire.",
@@ -106,6 +129,14 @@ declare_settings! {
             with: example("30s"),
             field max_staleness: Option<Span>,
         },
+        "write_lease" {
+            doc: "Whether a daemon accepts writes to an eventual namespace only while a majority of the council grants it a lease. A \
+                  daemon that is down or partitioned then stops counting for max_staleness in the other regions, but a minority cannot \
+                  write. Defaults to false.",
+            kind: Kind::Bool,
+            with: example("true"),
+            field write_lease: Option<bool>,
+        },
         "set_members" {
             doc: "The maximum number of members in a set, for eventual namespaces (rule E12). Defaults to limits.set_members of the daemon \
                   that accepts the write.",
@@ -117,6 +148,26 @@ declare_settings! {
 }
 
 impl RawNamespace {
+    pub(crate) fn placement(&self) -> NamespacePlacement {
+        NamespacePlacement {
+            regions: self.regions.iter().flatten().cloned().collect(),
+            replicas_per_region: self.replicas_per_region,
+            is_in_every_region: self.replicas_per_region.is_some() && self.replicas.is_none(),
+            follows_traffic: self.follow_traffic == Some(true),
+        }
+    }
+
+    /// The names of its settings that choose a placement.
+    pub(crate) fn placement_settings(&self) -> impl Iterator<Item = &'static str> + use<> {
+        let settings = [
+            ("regions", self.regions.is_some()),
+            ("replicas_per_region", self.replicas_per_region.is_some()),
+            ("follow_traffic", self.follow_traffic.is_some()),
+            ("replicas", self.replicas.is_some_and(|replicas| replicas > REPLICAS_MAX)),
+        ];
+        settings.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name)
+    }
+
     pub(crate) fn retention(&self) -> Retention {
         self.kind.or(built_in(&self.name).map(|(_, keeping)| keeping)).unwrap_or(Retention::Durable)
     }
@@ -173,7 +224,7 @@ pub struct NamespaceSpec {
     pub mode: Mode,
     /// Whether entries may be evicted. Always durable in strong mode.
     pub keeping: Retention,
-    /// The number of daemons that store each key, from 1 to [`REPLICAS_MAX`].
+    /// The number of daemons that store each key, from 1 to 32. It is 3 if [`NamespacePlacement::is_in_every_region`].
     pub replicas: u8,
     /// The TTL of a write that sets none, at most `ttl_max`. With `None`, `ttl_max` applies.
     pub ttl_default: Option<Span>,
@@ -197,7 +248,7 @@ pub struct CacheSettings {
     pub is_memory_only: bool,
 }
 
-/// What a namespace's writes send to other regions.
+/// How a namespace's writes are replicated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NamespaceReplication {
@@ -205,9 +256,25 @@ pub struct NamespaceReplication {
     pub sends_only_keys: bool,
     /// `compress = false`: batches with its writes are not compressed.
     pub is_uncompressed: bool,
+    /// `write_lease = true`: a daemon accepts writes only under a lease from the majority.
+    pub needs_write_lease: bool,
 }
 
-/// The maximum number of replicas of a key.
+/// Where an eventual namespace's replicas are, apart from their number.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NamespacePlacement {
+    /// `regions`. Empty means all.
+    pub regions: BTreeSet<Region>,
+    /// `replicas_per_region`.
+    pub replicas_per_region: Option<u8>,
+    /// Whether `replicas_per_region` is set without `replicas`.
+    pub is_in_every_region: bool,
+    /// `follow_traffic = true`.
+    pub follows_traffic: bool,
+}
+
+/// The maximum number of replicas of a strong key, and of a key on the default table.
 pub const REPLICAS_MAX: u8 = 7;
 
 /// The default number of replicas.
@@ -302,6 +369,24 @@ pub(crate) fn namespace_rules(written: &RawNamespace) -> Vec<(&'static str, Stri
     }
     if written.mode == Mode::Strong && written.compress.is_some() {
         violations.push(("compress", "strong writes are never compressed: remove this setting, or use mode \"eventual\"".to_owned()));
+    }
+    for field in written.placement_settings().filter(|_| written.mode == Mode::Strong) {
+        let rule = if field == "replicas" { "must be at most 7 in a strong namespace" } else { "applies only to an eventual namespace" };
+        violations.push((field, rule.to_owned()));
+    }
+    if written.regions.as_ref().is_some_and(Vec::is_empty) {
+        violations.push(("regions", "must list a region: remove this setting to allow all of them".to_owned()));
+    }
+    if let (Some(replicas), Some(each)) = (written.replicas, written.replicas_per_region)
+        && !replicas.is_multiple_of(each)
+    {
+        violations.push(("replicas", format!("must be a multiple of replicas_per_region, which is {each}")));
+    }
+    if written.follow_traffic == Some(true) && written.placement().is_in_every_region {
+        violations.push(("follow_traffic", "has no effect with replicas in every region: remove it, or set replicas".to_owned()));
+    }
+    if written.mode == Mode::Strong && written.write_lease.is_some() {
+        violations.push(("write_lease", "strong writes always need a majority: remove this setting, or use mode \"eventual\"".to_owned()));
     }
     if written.mode == Mode::Strong && written.set_members.is_some() {
         violations.push(("set_members", "a strong namespace holds no sets: remove this setting, or use mode \"eventual\"".to_owned()));

@@ -74,6 +74,9 @@ pub async fn run(shared: Arc<Shared>, me: usize) -> turmoil::Result {
             site.iter().for_each(|site| site.spawn(&node, incarnation));
             request_queue::open(&shared, me, api.clone());
             tokio::spawn(watching::receive(Arc::clone(&shared), node.clone(), me, incarnation));
+            if me == 0 {
+                tokio::spawn(crate::policy_changes::run(Arc::clone(&shared), node.clone(), incarnation));
+            }
             if shared.has_redis {
                 tokio::spawn(redis::client::run(Arc::clone(&shared), node.clone(), me, incarnation));
             } else if shared.has_turnover {

@@ -23,6 +23,7 @@ pub mod faults;
 pub mod history;
 pub mod model;
 pub mod oracle;
+mod policy_changes;
 pub mod process;
 pub mod proxy;
 pub mod redis;

@@ -21,6 +21,9 @@ pub fn unconverged(shared: &Shared) -> Option<RunViolation> {
     if let Some(node) = lock(&shared.pending_removals).first() {
         return Some(ViolationKind::NoProgress.because(format!("node {node} was not removed yet")));
     }
+    if *lock(&shared.changes_policies) {
+        return Some(ViolationKind::NoProgress.because("the last placement policy was not applied yet".to_owned()));
+    }
     match reports.iter().enumerate().find_map(|(n, report)| unconverged_node(n, report, reports.len())) {
         Some(why) => Some(ViolationKind::NoProgress.because(why)),
         None => differing(shared, &reports)

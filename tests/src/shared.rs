@@ -107,6 +107,8 @@ pub struct Shared {
     pub started_ahead: Mutex<BTreeMap<usize, i64>>,
     /// Whether an operator restarts and replaces daemons.
     pub has_turnover: bool,
+    /// Whether the operator has yet to make the last change of placement policies.
+    pub changes_policies: Mutex<bool>,
     /// Whether the operator waits for placement to settle.
     pub awaits_placement: Mutex<bool>,
     /// For each node, the last time at which all replicas were seen to have all of its writes.
@@ -159,6 +161,7 @@ impl Shared {
             is_scripted: plan.lines.is_some(),
             only_strong: plan.only_strong,
             has_turnover: plan.turnover.is_some(),
+            changes_policies: Mutex::new(plan.has_nine_regions && plan.turnover.is_none()),
             awaits_placement: Mutex::default(),
             clean: Mutex::new(vec![Duration::ZERO; nodes]),
             pending_removals: Mutex::default(),

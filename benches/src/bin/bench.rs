@@ -49,6 +49,8 @@ enum Benchmark {
     Diverge(diverge::DivergeArgs),
     /// How quickly a read copy is invalidated after a write in another region.
     Copies(copies::CopiesArgs),
+    /// First reads and majority reads on nine regions, compared with a plain ring and the best three regions.
+    Placement(benches::placement::PlacementArgs),
     /// The cost of a session token, in bytes and in latency.
     Sessions(sessions::SessionsArgs),
     /// Bytes per key in memory and on disk, compared with Redis.
@@ -113,7 +115,7 @@ enum Benchmark {
 }
 
 /// The command lines of `all --short`. A full run uses each benchmark's defaults instead, except for those in [`LONG`].
-const SHORT: [&[&str]; 33] = [
+const SHORT: [&[&str]; 34] = [
     &["ready", "--runs", "1"],
     &["read", "--seconds", "2", "--unpaced-seconds", "1"],
     &["visible", "--writes", "20"],
@@ -123,6 +125,7 @@ const SHORT: [&[&str]; 33] = [
     &["heal", "--keys", "2000", "--both", "100", "--seconds", "12"],
     &["diverge", "--keys", "5000", "--divergent", "100", "--hint-seconds", "5", "--after-seconds", "5"],
     &["copies", "--writes", "30"],
+    &["placement", "--keys", "30", "--only-even"],
     &["sessions", "--writes", "10", "--rounds", "5"],
     &["durable", "--rounds", "1", "--seconds", "2"],
     &["memory", "--keys", "5000"],
@@ -169,6 +172,7 @@ fn measure(setup: &Setup, benchmark: &Benchmark) -> Result<(), Failure> {
         Benchmark::Kill(args) => kill::run(setup, args),
         Benchmark::Backup(args) => benches::backup::run(setup, args),
         Benchmark::Million(args) => million::run(setup, *args),
+        Benchmark::Placement(args) => benches::placement::run(setup, *args),
         Benchmark::Heal(args) => heal::run(setup, args),
         Benchmark::Diverge(args) => diverge::run(setup, args),
         Benchmark::Copies(args) => copies::run(setup, *args),

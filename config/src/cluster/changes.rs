@@ -178,14 +178,24 @@ fn fields(spec: &NamespaceSpec) -> [(&'static str, String); 7] {
 }
 
 /// The settings that are not part of [`NamespaceSpec`].
-fn other_fields(spec: &ClusterSpec, name: &Namespace) -> [(&'static str, String); 4] {
+fn other_fields(spec: &ClusterSpec, name: &Namespace) -> [(&'static str, String); 8] {
     let cache = spec.cache_settings(name);
     let replication = spec.replication(name);
+    let placement = spec.placement(name).cloned().unwrap_or_default();
+    let regions = Vec::from_iter(placement.regions.iter().map(isochrone_ident::Region::as_str)).join(", ");
+    let per_region = match placement.replicas_per_region {
+        Some(each) if placement.is_in_every_region => format!("{each} in every region"),
+        each => each.map_or_else(|| "unset".to_owned(), |each| each.to_string()),
+    };
     [
+        ("regions", if regions.is_empty() { "all".to_owned() } else { regions }),
+        ("replicas_per_region", per_region),
+        ("follow_traffic", placement.follows_traffic.to_string()),
         ("evict", if cache.evicts_only_expiring { "expiring" } else { "all" }.to_owned()),
         ("disk", (!cache.is_memory_only).to_string()),
         ("replicate", if replication.sends_only_keys { "keys" } else { "values" }.to_owned()),
         ("compress", (!replication.is_uncompressed).to_string()),
+        ("write_lease", replication.needs_write_lease.to_string()),
     ]
 }
 

@@ -72,6 +72,7 @@ impl ClusterSpec {
             highest(self.services.0.fields.keys().map(|key| needs(service_level(key), || format!("the setting `{key}`")))),
             self.cache_settings.keys().next().and_then(|name| needs(8, || format!("`evict` or `disk` (namespace {name})"))),
             self.replication.keys().next().and_then(|name| needs(9, || format!("`replicate` or `compress` (namespace {name})"))),
+            self.level_10_settings.first().and_then(|(name, setting)| needs(10, || format!("`{setting}` (namespace {name})"))),
             highest(self.redis_databases().iter().map(database_requirement)),
             needs(self.tokens.iter().any(Token::is_monitor).into(), || "the right `monitor`".to_owned()),
         ])

@@ -88,7 +88,12 @@ fn errors_are_reported_with_their_lines() {
             "[[namespace]]\nname = \"isochrone-locks\"\nmode = \"strong\"\n".into(),
             "cluster.toml:2: namespace[0].name = \"isochrone-locks\": names that begin with isochrone- are reserved",
         ),
-        (format!("{PROFILES}replicas = 8\n"), "cluster.toml:4: namespace[0].replicas = 8: must be a whole number from 1 to 7"),
+        (format!("{PROFILES}replicas = 33\n"), "cluster.toml:4: namespace[0].replicas = 33: must be a whole number from 1 to 32"),
+        (format!("{PROFILES}replicas = 3\nreplicas_per_region = 2\n"), "cluster.toml:4: namespace[0].replicas = 3: must be a multiple"),
+        (format!("{PROFILES}regions = []\n"), "cluster.toml:4: namespace[0].regions = []: must list a region"),
+        (format!("{PROFILES}follow_traffic = true\nreplicas_per_region = 1\n"), "follow_traffic = true: has no effect"),
+        ("[[namespace]]\nname = \"x\"\nmode = \"strong\"\nreplicas = 8\n".into(), "replicas = 8: must be at most 7"),
+        ("[[namespace]]\nname = \"x\"\nmode = \"strong\"\nregions = [\"eu\"]\n".into(), "applies only to an eventual namespace"),
         (format!("{PROFILES}replica = 3\n"), "cluster.toml:4: namespace[0].replica = 3: unknown key; did you mean replicas?"),
         (
             format!("{PROFILES}ttl_default = \"2h\"\nttl_max = \"1h\"\n"),

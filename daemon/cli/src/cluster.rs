@@ -1,4 +1,4 @@
-//! The operator commands `apply`, `status`, `members` and `placement`.
+//! The operator commands `apply`, `status` and `members`.
 
 use std::path::Path;
 
@@ -7,14 +7,13 @@ use isochrone_config::ClusterSpec;
 use isochrone_ident::NodeId;
 use serde_json::{Value, json};
 
-use super::address::{KeyAddress, url_path, url_query};
-use super::args::{AdminAccess, ApplyArgs, MembersAction, MembersArgs, OutputFormat, PlacementArgs, StatusArgs};
+use super::args::{AdminAccess, ApplyArgs, MembersAction, MembersArgs, OutputFormat, StatusArgs};
 use super::client::{ApiRequest, DaemonClient, RequestPayload, RetryPatience};
 use super::config::{ensure_exists, invalid};
-use super::failure::{CommandFailure, ExitReason};
-use super::keys::no_path;
+use super::failure::CommandFailure;
 use super::node_id_prefix::NodeIdPrefix;
 use super::output::{cell, outline, show, table};
+use super::placement::moves_text;
 use super::recover::confirm;
 use super::{replication, strong, units, wall_now};
 
@@ -57,7 +56,7 @@ async fn show_active_file(client: &DaemonClient, format: OutputFormat) -> Result
     Ok(())
 }
 
-fn apply_request(text: String, is_dry_run: bool, expected: Option<u64>) -> Result<ApiRequest, CommandFailure> {
+pub(super) fn apply_request(text: String, is_dry_run: bool, expected: Option<u64>) -> Result<ApiRequest, CommandFailure> {
     let path = if is_dry_run { "/v1/admin/apply?dry_run=true" } else { "/v1/admin/apply" };
     let mut request = ApiRequest::new(Method::POST, path).header("content-type", "application/toml")?;
     if let Some(revision) = expected {
@@ -68,7 +67,7 @@ fn apply_request(text: String, is_dry_run: bool, expected: Option<u64>) -> Resul
 
 /// Reads the text to apply. A file is validated locally first, because its line numbers and the secrets that it refers to are only
 /// available here.
-fn read_cluster_file(path: &Path) -> Result<String, CommandFailure> {
+pub(super) fn read_cluster_file(path: &Path) -> Result<String, CommandFailure> {
     if path == Path::new("-") {
         return super::text_file::read_from(std::io::stdin()).map_err(|error| CommandFailure::file("read", path, &error));
     }
@@ -76,7 +75,7 @@ fn read_cluster_file(path: &Path) -> Result<String, CommandFailure> {
     ClusterSpec::read(path).map(|(_, text)| text).map_err(|problems| invalid(&problems))
 }
 
-fn applied_text(response: &Value) -> String {
+pub(super) fn applied_text(response: &Value) -> String {
     let verb = match (response["dry_run"].as_bool(), response["changed"].as_bool()) {
         (_, Some(false)) => "nothing changes",
         (Some(true), _) => "would change",
@@ -92,7 +91,7 @@ fn applied_text(response: &Value) -> String {
     text
 }
 
-fn indented(text: &str) -> String {
+pub(super) fn indented(text: &str) -> String {
     text.lines().map(|line| format!("  {line}\n")).collect()
 }
 
@@ -210,7 +209,7 @@ pub(crate) async fn members(args: &MembersArgs, format: OutputFormat) -> Result<
 }
 
 /// Resolves the digits of a node id to a member. A full id is used without a lookup, because the daemon knows nodes that it does not list.
-async fn member(client: &DaemonClient, digits: &NodeIdPrefix) -> Result<NodeId, CommandFailure> {
+pub(super) async fn member(client: &DaemonClient, digits: &NodeIdPrefix) -> Result<NodeId, CommandFailure> {
     if let Some(whole) = digits.full_id() {
         return Ok(whole);
     }
@@ -246,140 +245,9 @@ fn members_text(response: &Value) -> String {
     table(&HEADER, &listed(response).map(row).collect::<Vec<_>>())
 }
 
-/// `isochrone placement`.
-///
-/// # Errors
-/// When the daemon is unreachable or rejects the change.
-pub(crate) async fn placement(args: &PlacementArgs, format: OutputFormat) -> Result<(), CommandFailure> {
-    let client = admin(&args.admin)?;
-    let (response, text): (Value, fn(&Value) -> String) = match (&args.key, &args.plan) {
-        (Some(key), _) => (client.json(&ApiRequest::new(Method::GET, key_path(key)?)).await?, key_placement_text),
-        (None, Some(change)) => (client.json(&plan_request(&with_full_id(&client, change).await?)?).await?, plan_text),
-        (None, None) => (client.json(&ApiRequest::new(Method::GET, "/v1/admin/placement")).await?, outline),
-    };
-    show(format, &response, text)?;
-    Ok(())
-}
-
-fn key_path(address: &KeyAddress) -> Result<String, CommandFailure> {
-    Ok(format!("/v1/admin/placement/{}/{}", address.namespace, url_path(&address.key).ok_or_else(|| no_path(&address.key))?))
-}
-
-fn key_placement_text(response: &Value) -> String {
-    let mut text = format!(
-        "{}/{}: slot {}, epoch {}, {}\n",
-        cell(&response["ns"]),
-        cell(&response["key"]),
-        cell(&response["slot"]),
-        cell(&response["epoch"]),
-        cell(&response["phase"]),
-    );
-    if let Some(owner) = response["owner"].as_str() {
-        text.push_str(&format!("its writes are forwarded to {owner}\n"));
-    }
-    for (name, key) in [("replicas", "replicas"), ("moving to", "next")] {
-        let replicas = response[key].as_array().map(Vec::as_slice).unwrap_or_default();
-        if !replicas.is_empty() {
-            let rows: Vec<Vec<String>> = replicas.iter().map(|r| ["node", "region", "liveness"].map(|n| cell(&r[n])).to_vec()).collect();
-            text.push_str(&format!("{name}\n{}", indented(&table(&["node", "region", "liveness"], &rows))));
-        }
-    }
-    text
-}
-
-/// Expands an abbreviated node id in the change, if it has one.
-async fn with_full_id(client: &DaemonClient, change: &str) -> Result<String, CommandFailure> {
-    let named = ["remove=", "capacity="].into_iter().find_map(|verb| Some((verb, change.strip_prefix(verb)?)));
-    let Some((verb, rest)) = named.filter(|_| !Path::new(change).exists()) else { return Ok(change.to_owned()) };
-    let (node, amount) = rest.find(':').map_or((rest, ""), |colon| rest.split_at(colon));
-    match node.parse() {
-        Ok(digits) => Ok(format!("{verb}{}{amount}", member(client, &digits).await?)),
-        // The daemon reports what is wrong with it.
-        Err(_) => Ok(change.to_owned()),
-    }
-}
-
-/// Builds the request for `--plan`. The change is a cluster file or one of the short forms.
-fn plan_request(change: &str) -> Result<ApiRequest, CommandFailure> {
-    let path = Path::new(change);
-    if path.exists() || change == "-" {
-        return apply_request(read_cluster_file(path)?, true, None);
-    }
-    let wrong = || {
-        CommandFailure::new(ExitReason::Usage, format!("{change:?} is neither a file nor a change"), "")
-            .advise("Give a cluster file, or remove=NODE, capacity=NODE:N, add=REGION[/ZONE][:N], replicas=N.")
-    };
-    let (verb, argument) = change.split_once('=').ok_or_else(wrong)?;
-    if !matches!(verb, "remove" | "capacity" | "add" | "replicas") || argument.is_empty() {
-        return Err(wrong());
-    }
-    Ok(ApiRequest::new(Method::GET, format!("/v1/admin/placement?plan={verb}={}", url_query(argument.as_bytes()))))
-}
-
-fn plan_text(response: &Value) -> String {
-    if response["changes"].is_array() { applied_text(response) } else { moves_text(response) }
-}
-
-/// Formats how much data a change moves (rule P5), and which nodes gain and lose it.
-fn moves_text(plan: &Value) -> String {
-    let count = |value: &Value| value.as_u64().unwrap_or(0);
-    let (moved, total) = (&plan["moved"], &plan["total"]);
-    let mut text = format!(
-        "moves {} of {} ({} of {} copies of keys); {} of {} slots change\n",
-        units::bytes(count(&moved["bytes"])),
-        units::bytes(count(&total["bytes"])),
-        count(&moved["keys"]),
-        count(&total["keys"]),
-        count(&plan["slots_changed"]),
-        count(&plan["slots_counted"]) + count(&plan["slots_estimated"]),
-    );
-    if plan["replicas"]["from"] != plan["replicas"]["to"] {
-        text.push_str(&format!("replicas of a slot: {} -> {}\n", cell(&plan["replicas"]["from"]), cell(&plan["replicas"]["to"])));
-    }
-    if count(&plan["slots_estimated"]) > 0 {
-        text.push_str(&format!("{} slots are not held by this daemon: their content is estimated\n", cell(&plan["slots_estimated"])));
-    }
-    let nodes = plan["nodes"].as_array().map(Vec::as_slice).unwrap_or_default();
-    if !nodes.is_empty() {
-        let side = |amount: &Value| [cell(&amount["slots"]), cell(&amount["keys"]), units::bytes(count(&amount["bytes"]))];
-        let row = |node: &Value| {
-            let who = [cell(&node["node"]), cell(&node["region"])];
-            who.into_iter().chain(side(&node["gains"])).chain(side(&node["loses"])).collect()
-        };
-        const HEADER: [&str; 8] = ["node", "region", "gains slots", "keys", "size", "loses slots", "keys", "size"];
-        text.push_str(&table(&HEADER, &nodes.iter().map(row).collect::<Vec<_>>()));
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_plan_is_a_file_or_one_of_the_short_forms() {
-        assert!(plan_request("remove=00000000000000000000000000000001").expect("a change").path.contains("plan=remove="));
-        assert_eq!(plan_request("add=eu-west/a:200").expect("a change").path, "/v1/admin/placement?plan=add=eu-west%2Fa%3A200");
-        for wrong in ["nonsense", "drop=x", "remove="] {
-            assert_eq!(plan_request(wrong).expect_err("no change").exit, ExitReason::Usage, "{wrong}");
-        }
-    }
-
-    #[test]
-    fn p5_a_plan_says_what_moves_and_what_is_estimated() {
-        let amount = |slots: u64| json!({"slots": slots, "keys": slots * 10, "bytes": slots * 1024});
-        let node = json!({"node": "(new)", "region": "us-west", "gains": amount(2), "loses": amount(0)});
-        let plan = json!({
-            "change": "add=us-west", "replicas": {"from": 2, "to": 3}, "moved": amount(2), "total": amount(8), "slots_changed": 2,
-            "slots_counted": 3, "slots_estimated": 1, "nodes": [node],
-        });
-        let text = plan_text(&plan);
-        assert!(text.starts_with("moves 2.0 KiB of 8.0 KiB (20 of 80 copies of keys); 2 of 4 slots change\n"), "{text}");
-        assert!(text.contains("slot: 2 -> 3\n") && text.contains("1 slots are not held"), "{text}");
-        assert!(text.lines().any(|line| line.starts_with("(new)  us-west") && line.contains("2.0 KiB")), "{text}");
-        let applied = json!({"dry_run": true, "changed": true, "revision": 1, "changes": [], "plan": plan});
-        assert!(plan_text(&json!(applied)).contains("moves 2.0 KiB"));
-    }
 
     #[test]
     fn an_expected_revision_travels_as_if_match() {
@@ -408,9 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn q18_placement_names_the_owner_of_a_strong_key_and_status_has_its_report() {
-        let key = json!({"ns": "strong", "key": "k", "slot": 7, "epoch": 2, "phase": "joint", "owner": "aa", "replicas": [], "next": []});
-        assert_eq!(key_placement_text(&key), "strong/k: slot 7, epoch 2, joint\nits writes are forwarded to aa\n");
+    fn q18_status_has_the_report_on_strong_keys() {
         assert!(!status_text(&json!({})).contains("strong keys"));
         assert!(status_text(&json!({"strong_report": {"keys": 3}})).contains("\nstrong keys\n  keys: 3"));
     }

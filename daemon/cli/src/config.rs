@@ -117,7 +117,7 @@ fn check_file(path: &Path) -> Result<CheckedFile, CommandFailure> {
     let (problems, notes) = match kind {
         FileKind::Cluster => match ClusterSpec::read(path) {
             Ok((spec, _)) => match isochrone_server::sites::check_origins(&spec) {
-                Ok(notes) => (Vec::new(), notes),
+                Ok(notes) => (Vec::new(), [spec.notes(), notes].concat()),
                 Err(faults) => (faults.lines().map(str::to_owned).collect(), Vec::new()),
             },
             Err(problems) => (list(problems), Vec::new()),

@@ -37,6 +37,7 @@ mod lock;
 mod named_files;
 mod node_id_prefix;
 mod output;
+mod placement;
 mod recover;
 #[cfg(test)]
 mod reference;
@@ -124,7 +125,7 @@ fn run(command: CliCommand, format: OutputFormat) -> Result<ExitCode, CommandFai
         CliCommand::Replace(args) => wait(leave::replace(&args, format)),
         CliCommand::Council(args::CouncilCommand::Recover(args)) => recover::recover(&args, format),
         CliCommand::Upgrade(command) => wait(upgrade::upgrade(&command, format)),
-        CliCommand::Placement(args) => wait(cluster::placement(&args, format)),
+        CliCommand::Placement(args) => wait(placement::placement(&args, format)),
         CliCommand::Get(args) => wait(keys::get(&args, format)),
         CliCommand::Put(args) => wait(keys::put(&args, format)),
         CliCommand::Del(args) => wait(keys::del(&args, format)),

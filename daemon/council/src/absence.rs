@@ -92,13 +92,15 @@ pub(crate) fn can_retire(
     is_alive: impl Fn(NodeId) -> bool,
 ) -> Result<(), RetireBlocker> {
     let eventual = &state.placement.eventual;
-    if is_settling(state) && !blocks_move(eventual, node) {
+    if is_settling(state) && !state.eventual_classes().any(|class| blocks_move(class, node)) {
         return Err(RetireBlocker::Settling);
     }
     if let Some(cut) = state.strong_cuts(node).find(|cut| !cut.loses_nothing()) {
         return Err(RetireBlocker::StrongMajority(cut.slot));
     }
-    let is_last = |&slot: &Slot| counts.iter().any(|&count| is_last_copy(eventual, slot, count, node, &is_alive));
+    let of_policies = state.policies.groups().iter().map(|group| (&group.class, usize::MAX));
+    let layouts = Vec::from_iter(counts.iter().map(|&count| (eventual, count)).chain(of_policies));
+    let is_last = |&slot: &Slot| layouts.iter().any(|&(class, count)| is_last_copy(class, slot, count, node, &is_alive));
     Slot::all().find(is_last).map_or(Ok(()), |slot| Err(RetireBlocker::LastCopy(slot)))
 }
 

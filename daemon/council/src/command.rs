@@ -172,7 +172,7 @@ impl RequestId {
     pub(crate) const IF_UNPLACED: u64 = 1 << 63;
 }
 
-/// A command with its request id. This is the payload of a log entry.
+/// A command with its request id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
     /// The request id.

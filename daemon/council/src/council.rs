@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use isochrone_ident::{NodeId, lock};
+use isochrone_placement::PolicyAssignments;
 use openraft::error::{InitializeError, RaftError};
 use openraft::{ServerState, SnapshotPolicy};
 use rand::rngs::StdRng;
@@ -23,6 +24,7 @@ use crate::driver::LeaderDriver;
 use crate::election::{ElectionTimer, LeaderContact, grants_pre_vote};
 use crate::incoming_snapshot::{ChunkVerdict, IncomingSnapshot};
 use crate::journal::{JournalError, RaftJournal};
+use crate::log_entry::LogCommand;
 use crate::message::{
     CouncilHeader, CouncilRequest, CouncilResponse, ProposalResult, decode_request, decode_response, encode_request, encode_response,
 };
@@ -301,6 +303,22 @@ impl Council {
         }
     }
 
+    /// Like [`Command::ApplyFile`], and gives namespaces their policies (P8). Every member must have cluster format 8.
+    ///
+    /// # Errors
+    /// [`ProposeError`].
+    pub async fn apply_file_with_policies(
+        &self,
+        text: String,
+        expected_revision: u64,
+        width: u8,
+        assignments: PolicyAssignments,
+        deadline: Duration,
+    ) -> Result<Applied, ProposeError> {
+        let command = LogCommand::ApplyFileWithPolicies { text, expected_revision, width, assignments: Box::new(assignments) };
+        Box::pin(self.inner.proposer.propose(command, deadline)).await
+    }
+
     /// Gives up members that are permanently lost (see [`Command::GiveUp`]). Data that only they had is lost, and they can never rejoin.
     /// Strong slots without any surviving replica restart empty on the remaining members. The council must still have a quorum. If it
     /// does not, see [`crate::Recovery`].
@@ -323,7 +341,7 @@ impl Council {
         if state.members.keys().all(|member| spared.contains(member)) {
             return Err(Refusal::LastMember(node).into());
         }
-        self.propose(begin_command(&state, self.next_tables(&state).without(&spared).tables()), deadline).await
+        self.inner.proposer.propose(begin_command(&state, self.next_tables(&state).without(&spared).tables()), deadline).await
     }
 
     /// Removes a member after [`Council::move_away`], unless it has been assigned slots again, as happens when another member joins
@@ -342,7 +360,7 @@ impl Council {
     pub async fn move_back(&self, node: NodeId, deadline: Duration) -> Result<Applied, ProposeError> {
         let state = self.state();
         let spared = &state.moved_away() - &BTreeSet::from([node]);
-        self.propose(begin_command(&state, self.next_tables(&state).without(&spared).tables()), deadline).await
+        self.inner.proposer.propose(begin_command(&state, self.next_tables(&state).without(&spared).tables()), deadline).await
     }
 
     /// The inputs from which this daemon would compute the tables that follow those of `state`.

@@ -20,6 +20,7 @@ use crate::command::{Command, Member, SlotClass};
 use crate::compaction::LogCompaction;
 use crate::election::is_active_leader;
 use crate::epochs::EpochPlanner;
+use crate::log_entry::LogCommand;
 use crate::propose::CommandProposer;
 use crate::raft::{RaftMetrics, RaftNode};
 use crate::state::ClusterState;
@@ -209,7 +210,7 @@ impl LeaderDriver {
         if self.proposer.options.completes_strong
             && let Some(moved) = strong_moves(state)
         {
-            return self.propose(moved).await;
+            return self.propose(moved.into()).await;
         }
         if let Some((cause, tables)) = self.epochs.next(state, &self.proposer.options) {
             self.proposer.meters.epoch(cause.label());
@@ -218,7 +219,7 @@ impl LeaderDriver {
         }
     }
 
-    async fn propose(&self, command: Command) {
+    async fn propose(&self, command: LogCommand) {
         let name = command.name();
         if let Err(error) = self.proposer.propose(command, self.max_wait).await {
             tracing::debug!(command = name, %error, "proposal failed; will retry");

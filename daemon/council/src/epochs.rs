@@ -2,16 +2,19 @@
 //!
 //! ```text
 //!   members or width changed --settled--> round trips of new regions known, or 3 s --> epoch
+//!   a namespace's policy changed --> epoch
 //!   otherwise, every 5 s: would other tables be worth a move? --for 5 minutes in a row--> epoch
 //! ```
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isochrone_placement::{Candidate, Placement, RoundTrips};
+use isochrone_ident::Namespace;
+use isochrone_placement::{Candidate, Demand, Placement, RoundTrips};
 use tokio::time::Instant;
 
-use crate::command::Tables;
+use crate::log_entry::EpochTables;
 use crate::options::{CouncilOptions, Observations};
 use crate::state::ClusterState;
 use crate::tables::{NextTables, candidates};
@@ -29,6 +32,8 @@ const REVIEW_HOLD: Duration = Duration::from_secs(300);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EpochCause {
     Members,
+    Policy,
+    /// The round trips, or the traffic that a table follows.
     RoundTrips,
 }
 
@@ -37,18 +42,20 @@ impl EpochCause {
     pub(crate) const fn label(self) -> &'static str {
         match self {
             Self::Members => "members",
+            Self::Policy => "policy",
             Self::RoundTrips => "weights",
         }
     }
 }
 
-/// The result of the last review. It holds until the placement or the round trips change.
+/// The result of the last review. It holds until the placement, the round trips or the traffic change.
 struct Review {
     at: Instant,
     placement: Arc<Placement>,
     round_trips: RoundTrips,
+    demands: BTreeMap<Namespace, Demand>,
     /// Better tables, and since when there have been some.
-    better: Option<(Tables, Instant)>,
+    better: Option<(EpochTables, Instant)>,
 }
 
 /// A new leader starts over, which only delays an epoch.
@@ -77,12 +84,15 @@ impl EpochPlanner {
     }
 
     /// The tables to move to, if an epoch should begin now.
-    pub(crate) fn next(&mut self, state: &ClusterState, options: &CouncilOptions) -> Option<(EpochCause, Tables)> {
+    pub(crate) fn next(&mut self, state: &ClusterState, options: &CouncilOptions) -> Option<(EpochCause, EpochTables)> {
         let is_moving = state.placement.eventual.is_moving() || state.placement.strong.is_moving();
         let seen = &*options.observations;
         let wanted = state.basis_of_members();
         if wanted == state.basis {
             self.unsettled = None;
+            if !is_moving && state.policies.groups().iter().any(|group| !group.is_up_to_date) {
+                return Some((EpochCause::Policy, NextTables::new(state, seen).without(&state.moved_away()).tables()));
+            }
             let is_whole = || state.members.keys().all(|&node| node == options.me.node || seen.alive(node));
             if is_moving || !seen.places_by_latency() || !is_whole() {
                 self.review = None;
@@ -119,13 +129,19 @@ impl EpochPlanner {
         has_only_lost_members && next.are_all_placed()
     }
 
-    fn review(&mut self, state: &ClusterState, seen: &dyn Observations) -> Option<Tables> {
+    fn review(&mut self, state: &ClusterState, seen: &dyn Observations) -> Option<EpochTables> {
         if self.review.as_ref().is_some_and(|review| review.at.elapsed() < REVIEW_INTERVAL) {
             return None;
         }
         let now = Instant::now();
         let Some(last) = self.review.take() else {
-            self.review = Some(Review { at: now, placement: Arc::default(), round_trips: RoundTrips::default(), better: None });
+            self.review = Some(Review {
+                at: now,
+                placement: Arc::default(),
+                round_trips: RoundTrips::default(),
+                demands: BTreeMap::new(),
+                better: None,
+            });
             return None;
         };
         let round_trips = seen.round_trips().settled(&last.round_trips);
@@ -134,14 +150,14 @@ impl EpochPlanner {
         if !next.is_measured() || !next.are_all_placed() {
             return None;
         }
-        let better = if Arc::ptr_eq(&last.placement, &state.placement) && last.round_trips == round_trips {
+        let better = if Arc::ptr_eq(&last.placement, &state.placement) && last.round_trips == round_trips && last.demands == next.demands {
             last.better
         } else {
             next.improved().map(|tables| (tables, last.better.map_or(now, |(_, since)| since)))
         };
         let is_provisional = std::mem::take(&mut self.is_provisional);
         let due = better.as_ref().filter(|(_, since)| is_provisional || since.elapsed() >= REVIEW_HOLD).map(|(tables, _)| tables.clone());
-        self.review = Some(Review { at: now, placement: Arc::clone(&state.placement), round_trips, better });
+        self.review = Some(Review { at: now, placement: Arc::clone(&state.placement), round_trips, demands: next.demands, better });
         due
     }
 }

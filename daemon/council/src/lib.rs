@@ -43,6 +43,7 @@ mod election;
 mod epochs;
 mod incoming_snapshot;
 mod journal;
+mod log_entry;
 mod message;
 mod meters;
 mod network;

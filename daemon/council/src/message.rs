@@ -9,7 +9,8 @@ use openraft::EntryPayload;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::command::{CouncilId, Member, Outcome, Proposal};
+use crate::command::{CouncilId, Member, Outcome};
+use crate::log_entry::LogProposal;
 use crate::raft::{
     AppendRequest, AppendResponse, CouncilEntry, CouncilMembership, CouncilVote, InstallError, InstallRequest, InstallResponse, LogId,
     VoteRequest, VoteResponse,
@@ -43,7 +44,7 @@ pub(crate) enum CouncilRequest {
     /// A pre-vote request. It changes no state.
     Canvass(PreVote),
     /// A proposal forwarded to the leader.
-    Propose { proposal: Proposal, millis: u32 },
+    Propose { proposal: LogProposal, millis: u32 },
     /// A join request. The receiver forwards it to the leader.
     Join { member: Member, millis: u32 },
     /// A request for the receiver's whole state.

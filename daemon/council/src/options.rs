@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use isochrone_ident::{ClusterName, NodeId, Region};
-use isochrone_placement::{RoundTrips, WeightOptions};
+use isochrone_ident::{ClusterName, Namespace, NodeId, Region};
+use isochrone_placement::{Demand, RoundTrips, WeightOptions};
 
 use crate::command::Member;
 
@@ -35,6 +35,12 @@ pub trait Observations: Send + Sync {
     /// Whether tables follow the round trips (P3). If not, they keep the weights that they have, as during an upgrade from 0.5.0.
     fn places_by_latency(&self) -> bool {
         true
+    }
+
+    /// The traffic of a namespace whose table follows it (P8). `None` until it is known.
+    fn demand(&self, ns: &Namespace) -> Option<Demand> {
+        let _ = ns;
+        None
     }
 
     /// Whether connections are opened on demand (M16). The leader then sends learners no heartbeats, only what is new to them.

@@ -16,6 +16,7 @@ fn m3_messages_and_snapshots_keep_their_bytes() {
         .exchange::<(u8, CouncilHeader, CouncilRequest), (u8, CouncilResponse)>("council", CALLS)
         .message::<(Retired, StrongReplicas)>("snapshot-behind-the-state", [])
         .check("council");
+    MessagePins::default().message::<isochrone_placement::PolicyTables>("snapshot", []).check("policies");
 }
 
 #[test]

@@ -10,8 +10,9 @@ use openraft::error::{ClientWriteError, RaftError};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::command::{Command, Outcome, Proposal, Refusal, RequestId, SlotClass};
+use crate::command::{Outcome, Refusal, RequestId, SlotClass};
 use crate::election::{LeaderContact, is_active_leader};
+use crate::log_entry::{LogCommand, LogProposal};
 use crate::message::{CouncilRequest, CouncilResponse, ProposalResult};
 use crate::meters::CouncilMeters;
 use crate::network::CouncilSender;
@@ -78,26 +79,26 @@ impl CommandProposer {
     }
 
     /// Proposes a command, retries with the same request id until `deadline`, and waits until the change is visible locally.
-    pub(crate) async fn propose(&self, command: Command, deadline: Duration) -> Result<Applied, ProposeError> {
-        self.propose_as(self.next_request(), command, deadline).await
+    pub(crate) async fn propose(&self, command: impl Into<LogCommand>, deadline: Duration) -> Result<Applied, ProposeError> {
+        self.propose_as(self.next_request(), command.into(), deadline).await
     }
 
     /// Proposes a removal that the leader rejects while a table lists the member (M11).
     pub(crate) async fn remove_unplaced(&self, node: NodeId, deadline: Duration) -> Result<Applied, ProposeError> {
         let request = self.next_request();
-        self.propose_as(RequestId { number: request.number | RequestId::IF_UNPLACED, ..request }, Command::Remove(node), deadline).await
+        self.propose_as(RequestId { number: request.number | RequestId::IF_UNPLACED, ..request }, LogCommand::Remove(node), deadline).await
     }
 
-    async fn propose_as(&self, request: RequestId, command: Command, deadline: Duration) -> Result<Applied, ProposeError> {
+    async fn propose_as(&self, request: RequestId, command: LogCommand, deadline: Duration) -> Result<Applied, ProposeError> {
         let name = command.name();
-        let proposal = Proposal { request, command };
+        let proposal = LogProposal { request, command };
         let result = self.propose_with_retries(&proposal, Instant::now() + deadline).await;
         self.meters.proposed(result.as_ref().map(|_| ()));
         tracing::debug!(command = name, ?result, "proposed to the council");
         result
     }
 
-    async fn propose_with_retries(&self, proposal: &Proposal, until: Instant) -> Result<Applied, ProposeError> {
+    async fn propose_with_retries(&self, proposal: &LogProposal, until: Instant) -> Result<Applied, ProposeError> {
         let (mut unknown, mut hint) = (false, None);
         loop {
             if self.raft.metrics().borrow().running_state.is_err() {
@@ -117,7 +118,7 @@ impl CommandProposer {
     }
 
     /// Makes one attempt. It goes to `hint`, the leader named by the previous attempt, or else to the locally known leader.
-    async fn try_once(&self, proposal: &Proposal, hint: Option<NodeId>, until: Instant) -> ProposalResult {
+    async fn try_once(&self, proposal: &LogProposal, hint: Option<NodeId>, until: Instant) -> ProposalResult {
         let me = self.options.me.node;
         match hint.or_else(|| self.leader()) {
             None => ProposalResult::NotLeader(None),
@@ -126,7 +127,7 @@ impl CommandProposer {
         }
     }
 
-    async fn forward(&self, leader: NodeId, proposal: &Proposal, until: Instant) -> ProposalResult {
+    async fn forward(&self, leader: NodeId, proposal: &LogProposal, until: Instant) -> ProposalResult {
         let left = until.saturating_duration_since(Instant::now()).min(self.options.timers.message * ATTEMPT_TIMEOUT_FACTOR);
         let request = CouncilRequest::Propose { proposal: proposal.clone(), millis: u32::try_from(left.as_millis()).unwrap_or(u32::MAX) };
         match self.sender.call(leader, &request, left).await {
@@ -137,7 +138,7 @@ impl CommandProposer {
     }
 
     /// Commits a proposal if this node is the leader. Otherwise the proposal has no effect.
-    pub(crate) async fn propose_locally(&self, proposal: Proposal, until: Instant) -> ProposalResult {
+    pub(crate) async fn propose_locally(&self, proposal: LogProposal, until: Instant) -> ProposalResult {
         let metrics = self.raft.metrics().borrow().clone();
         if !is_active_leader(&metrics, self.options.timers.lease) {
             return ProposalResult::NotLeader(metrics.current_leader.filter(|&leader| leader != self.options.me.node));
@@ -145,17 +146,17 @@ impl CommandProposer {
         timeout_at(until, Box::pin(self.append_as_leader(proposal))).await.unwrap_or(ProposalResult::Unknown)
     }
 
-    async fn append_as_leader(&self, proposal: Proposal) -> ProposalResult {
+    async fn append_as_leader(&self, proposal: LogProposal) -> ProposalResult {
         match proposal.command {
-            Command::BeginEpoch { .. } => {
+            LogCommand::BeginEpoch { .. } | LogCommand::BeginEpochWithPolicies { .. } => {
                 let _placing = self.placing.lock().await;
                 self.write(proposal).await
             }
-            Command::Remove(node) if proposal.request.number & RequestId::IF_UNPLACED != 0 => {
+            LogCommand::Remove(node) if proposal.request.number & RequestId::IF_UNPLACED != 0 => {
                 let _placing = self.placing.lock().await;
                 // A no-op that acts as a barrier: once it is applied, so is every epoch that any leader has put into the log.
-                let barrier = Command::Moved { class: SlotClass::Eventual, from: Epoch(0), slots: Vec::new() };
-                let passed = self.write(Proposal { request: self.next_request(), command: barrier }).await;
+                let barrier = LogCommand::Moved { class: SlotClass::Eventual, from: Epoch(0), slots: Vec::new() };
+                let passed = self.write(LogProposal { request: self.next_request(), command: barrier }).await;
                 let state = self.sender.published.state();
                 match passed {
                     ProposalResult::Done(_) if state.members.contains_key(&node) && state.is_placed(node) => {
@@ -169,7 +170,7 @@ impl CommandProposer {
         }
     }
 
-    async fn write(&self, proposal: Proposal) -> ProposalResult {
+    async fn write(&self, proposal: LogProposal) -> ProposalResult {
         match Box::pin(self.raft.client_write(proposal)).await {
             Ok(written) => written.data.map_or(ProposalResult::Unknown, ProposalResult::Done),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => ProposalResult::NotLeader(forward.leader_id),

@@ -9,7 +9,8 @@ use std::io::Cursor;
 use isochrone_ident::{NodeId, StoreId};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Outcome, Proposal};
+use crate::command::Outcome;
+use crate::log_entry::LogProposal;
 
 /// A member's entry in the Raft membership, which records its store (Q15). A node that comes back with another store must be removed from
 /// the membership first, or the engine would treat its empty log as a lost one. Addresses are in the state, where the [`crate::Wire`]
@@ -24,7 +25,7 @@ pub(crate) struct RaftNode {
 pub(crate) struct RaftTypes;
 
 impl openraft::RaftTypeConfig for RaftTypes {
-    type D = Proposal;
+    type D = LogProposal;
     type R = Option<Outcome>;
     type NodeId = NodeId;
     type Node = RaftNode;

@@ -144,8 +144,7 @@ impl Recovery {
         let (gone, left): (Vec<Member>, Vec<Member>) = state.members.values().cloned().partition(|member| lost.contains(&member.node));
         let is_lost = |node: NodeId| lost.contains(&node) || !state.members.contains_key(&node);
         let cuts = state.placement.strong.cuts(is_lost).collect();
-        let eventual = &state.placement.eventual;
-        let eventual_lost = Slot::all().filter(|&slot| eventual.read_set(slot).all(is_lost)).collect();
+        let eventual_lost = Slot::all().filter(|&slot| state.eventual_classes().any(|class| class.read_set(slot).all(is_lost))).collect();
         give_up(&mut state, lost)?;
         state.council = CouncilId(StdRng::seed_from_u64(seed ^ old.0).random_range(1..=u64::MAX));
         let founding = InitialJournal { old, last, snapshot: found(&mut state, last, me)? };

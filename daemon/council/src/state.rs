@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use isochrone_ident::{ClusterName, Epoch, NodeId, Slot, StoreId};
-use isochrone_placement::{ClassPlacement, Cut, Placement, RegionWeights, SlotTable};
+use isochrone_placement::{ClassPlacement, Cut, Placement, PolicyAssignments, PolicyTables, RegionWeights, SlotTable};
 use serde::{Deserialize, Serialize};
 
 use crate::command::{Command, CouncilId, Member, Outcome, Proposal, Refusal, RequestId, SlotClass, Tables};
+use crate::log_entry::{EpochTables, LogCommand, LogProposal};
 use crate::strong::{StrongReplicas, lists_node};
 
 /// The largest cluster file, in bytes.
@@ -55,6 +56,10 @@ pub struct ClusterState {
     pub file: ClusterFile,
     /// The placement of both classes (P2).
     pub placement: Arc<Placement>,
+    /// The tables of the eventual namespaces that have a policy (P8). Like `retired`, they are stored next to the state. When they
+    /// change, `placement` is a new allocation too.
+    #[serde(skip)]
+    pub policies: Arc<PolicyTables>,
     /// What the newest tables were computed from: [`Tables::basis`].
     pub basis: u64,
     /// The weights of the regions in the newest tables: [`Tables::weights`].
@@ -78,6 +83,7 @@ impl ClusterState {
             voters: BTreeSet::new(),
             file: ClusterFile::default(),
             placement: Arc::default(),
+            policies: Arc::default(),
             basis: 0,
             weights: RegionWeights::default(),
             applied: 0,
@@ -111,11 +117,15 @@ impl ClusterState {
 
     /// Applies a proposal that was committed at log index `index`. A duplicate request id gets its original outcome and changes nothing.
     pub fn apply_proposal(&mut self, proposal: Proposal, index: u64) -> Outcome {
+        self.apply_entry(LogProposal { request: proposal.request, command: proposal.command.into() }, index)
+    }
+
+    pub(crate) fn apply_entry(&mut self, proposal: LogProposal, index: u64) -> Outcome {
         self.applied = index;
         if let Some((_, response)) = self.answers.iter().find(|(id, _)| *id == proposal.request) {
             return response.clone();
         }
-        let outcome = self.apply(proposal.command);
+        let outcome = self.apply_command(proposal.command);
         self.answers.push_back((proposal.request, outcome.clone()));
         if self.answers.len() > ANSWERS_MAX {
             self.answers.pop_front();
@@ -125,23 +135,33 @@ impl ClusterState {
 
     /// Applies a command. A refusal leaves the state unchanged.
     pub fn apply(&mut self, command: Command) -> Outcome {
+        self.apply_command(command.into())
+    }
+
+    pub(crate) fn apply_command(&mut self, command: LogCommand) -> Outcome {
         match self.change(command) {
             Ok(()) => Outcome::Applied { index: self.applied },
             Err(refusal) => Outcome::Refused(refusal),
         }
     }
 
-    fn change(&mut self, command: Command) -> Result<(), Refusal> {
+    fn change(&mut self, command: LogCommand) -> Result<(), Refusal> {
         match command {
-            Command::Found { council, cluster, member, text, width, tables } => self.found(council, cluster, member, &text, width, *tables),
+            LogCommand::Found { council, cluster, member, text, width, tables } => {
+                self.found(council, cluster, member, &text, width, *tables)
+            }
             _ if !self.is_founded() => Err(Refusal::NotFounded),
-            Command::Join(member) => self.join(member),
-            Command::Remove(node) => self.remove(node),
-            Command::ApplyFile { text, expected_revision, width } => self.apply_file(&text, expected_revision, width),
-            Command::BeginEpoch { from, tables } => self.begin_epoch(from, *tables),
-            Command::Moved { class, from, slots } => self.moved(class, from, slots),
-            Command::Retire { node, store } => self.retire(node, store),
-            Command::GiveUp { nodes, from, strong, digest } => self.give_up(&nodes, from, &strong, digest),
+            LogCommand::Join(member) => self.join(member),
+            LogCommand::Remove(node) => self.remove(node),
+            LogCommand::ApplyFile { text, expected_revision, width } => self.apply_file(&text, expected_revision, width),
+            LogCommand::ApplyFileWithPolicies { text, expected_revision, width, assignments } => {
+                self.apply_file_with_policies(&text, expected_revision, width, &assignments)
+            }
+            LogCommand::BeginEpoch { from, tables } => self.begin_epoch(from, EpochTables { default: *tables, policies: BTreeMap::new() }),
+            LogCommand::BeginEpochWithPolicies { from, tables } => self.begin_epoch(from, *tables),
+            LogCommand::Moved { class, from, slots } => self.moved(class, from, slots),
+            LogCommand::Retire { node, store } => self.retire(node, store),
+            LogCommand::GiveUp { nodes, from, strong, digest } => self.give_up(&nodes, from, &strong, digest),
         }
     }
 
@@ -168,7 +188,7 @@ impl ClusterState {
         self.cluster = cluster;
         self.members = members;
         self.file = ClusterFile { text: text.into(), revision: 1, width };
-        self.place(tables)
+        self.place(EpochTables { default: tables, policies: BTreeMap::new() })
     }
 
     fn join(&mut self, member: Member) -> Result<(), Refusal> {
@@ -192,7 +212,12 @@ impl ClusterState {
     /// Whether a current or upcoming table lists this node as a replica.
     #[must_use]
     pub fn is_placed(&self, node: NodeId) -> bool {
-        lists_node(&self.placement.eventual, node) || lists_node(&self.placement.strong, node)
+        self.eventual_classes().chain([&self.placement.strong]).any(|class| lists_node(class, node))
+    }
+
+    /// The default placement of eventual slots, and that of each policy.
+    pub fn eventual_classes(&self) -> impl Iterator<Item = &ClassPlacement> {
+        std::iter::once(&self.placement.eventual).chain(self.policies.groups().iter().map(|group| &group.class))
     }
 
     /// Removes a node at an operator's request. This overrides a retirement, so the node cannot rejoin by itself.
@@ -274,23 +299,42 @@ impl ClusterState {
         Ok(())
     }
 
-    fn begin_epoch(&mut self, from: (Epoch, Epoch), tables: Tables) -> Result<(), Refusal> {
+    fn apply_file_with_policies(&mut self, text: &str, expected: u64, width: u8, assignments: &PolicyAssignments) -> Result<(), Refusal> {
+        for table in assignments.first_tables.values() {
+            check_members(&self.members, table)?;
+        }
+        self.apply_file(text, Some(expected), width)?;
+        let policies = self.policies.assigned(&self.placement.eventual, assignments);
+        if policies != *self.policies {
+            self.policies = Arc::new(policies);
+            self.placement = Arc::new(Placement::clone(&self.placement));
+        }
+        Ok(())
+    }
+
+    fn begin_epoch(&mut self, from: (Epoch, Epoch), tables: EpochTables) -> Result<(), Refusal> {
         if self.placement.eventual.is_moving() || self.placement.strong.is_moving() {
             return Err(Refusal::StillMoving);
         }
         if from != (self.placement.eventual.epoch, self.placement.strong.epoch) {
             return Err(Refusal::WrongEpoch);
         }
-        check_tables(&self.members, &tables)?;
+        check_tables(&self.members, &tables.default)?;
+        for table in tables.policies.values() {
+            check_members(&self.members, table)?;
+        }
         self.place(tables)
     }
 
     /// Begins an epoch. The caller has checked that no slot is moving and that the tables are valid.
-    fn place(&mut self, tables: Tables) -> Result<(), Refusal> {
+    fn place(&mut self, EpochTables { default: tables, policies: policy_tables }: EpochTables) -> Result<(), Refusal> {
         let mut placement = Placement::clone(&self.placement);
-        placement.eventual.begin(tables.eventual).map_err(|_| Refusal::StillMoving)?;
+        let mut policies = PolicyTables::clone(&self.policies);
+        // It fails if a policy has changed since the tables were computed.
+        policies.begin(&mut placement.eventual, tables.eventual, &policy_tables).map_err(|_| Refusal::WrongEpoch)?;
         placement.strong.begin(tables.strong).map_err(|_| Refusal::StillMoving)?;
         self.step(placement);
+        self.policies = Arc::new(policies);
         self.basis = tables.basis;
         self.weights = tables.weights;
         Ok(())
@@ -308,7 +352,10 @@ impl ClusterState {
         }
         let mut placement = Placement::clone(&self.placement);
         match class {
-            SlotClass::Eventual => placement.eventual.complete(slots),
+            SlotClass::Eventual => {
+                Arc::make_mut(&mut self.policies).complete(&slots);
+                placement.eventual.complete(slots)
+            }
             SlotClass::Strong => placement.strong.complete(slots),
         };
         self.step(placement);
@@ -361,6 +408,10 @@ fn check_table(members: &BTreeMap<NodeId, Member>, table: &SlotTable, digest: u6
     if table.digest() != digest {
         return Err(Refusal::BadDigest);
     }
+    check_members(members, table)
+}
+
+fn check_members(members: &BTreeMap<NodeId, Member>, table: &SlotTable) -> Result<(), Refusal> {
     if table.members().is_empty() {
         return Err(Refusal::EmptyTable);
     }

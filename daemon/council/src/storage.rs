@@ -8,6 +8,7 @@ use std::ops::RangeBounds;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use isochrone_placement::PolicyTables;
 use openraft::storage::{LogFlushed, RaftLogStorage, RaftStateMachine, Snapshot};
 use openraft::{AnyError, EntryPayload, LogState, OptionalSend, RaftLogReader, RaftSnapshotBuilder, StorageIOError};
 use serde::{Deserialize, Serialize};
@@ -138,6 +139,8 @@ enum VersionedSnapshot {
     V2(ClusterState, Retired),
     /// Adds the records of the strong replicas.
     V3(ClusterState, Retired, StrongReplicas),
+    /// Adds the tables of policies. It is written only if there are any, which release 0.5.0 never sees.
+    V4(ClusterState, Retired, StrongReplicas, PolicyTables),
 }
 
 /// The error for bytes that are not a snapshot that this version can install.
@@ -146,7 +149,11 @@ pub(crate) struct InvalidSnapshot;
 
 impl VersionedSnapshot {
     fn of(state: &ClusterState) -> Self {
-        Self::V3(state.clone(), state.retired.clone(), state.strong.clone())
+        if state.policies.groups().is_empty() {
+            Self::V3(state.clone(), state.retired.clone(), state.strong.clone())
+        } else {
+            Self::V4(state.clone(), state.retired.clone(), state.strong.clone(), PolicyTables::clone(&state.policies))
+        }
     }
 
     fn into_state(self) -> Result<ClusterState, InvalidSnapshot> {
@@ -154,10 +161,18 @@ impl VersionedSnapshot {
             Self::V1(state) => (state, Retired::new(), None),
             Self::V2(state, retired) => (state, retired, None),
             Self::V3(state, retired, strong) => (state, retired, Some(strong)),
+            Self::V4(mut state, retired, strong, policies) => {
+                state.policies = Arc::new(policies);
+                (state, retired, Some(strong))
+            }
         };
         state.retired = retired;
         state.strong = strong.unwrap_or_else(|| StrongReplicas::for_old_snapshot(&state.placement.strong, &state.removed));
-        if state.strong.match_tables(&state.placement.strong) { Ok(state) } else { Err(InvalidSnapshot) }
+        if state.strong.match_tables(&state.placement.strong) && state.policies.are_in_step_with(&state.placement.eventual) {
+            Ok(state)
+        } else {
+            Err(InvalidSnapshot)
+        }
     }
 }
 
@@ -218,7 +233,7 @@ impl CouncilMachine {
         self.state.applied = index;
         match entry.payload {
             EntryPayload::Blank => None,
-            EntryPayload::Normal(proposal) => Some(self.state.apply_proposal(proposal, index)),
+            EntryPayload::Normal(proposal) => Some(self.state.apply_entry(proposal, index)),
             EntryPayload::Membership(membership) => {
                 self.state.voters = membership.voter_ids().collect();
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);

@@ -1,13 +1,16 @@
 //! Computes the tables of the next epoch (P2, P3, P7). The leader, a drain and a plan all use this, so a plan shows what will happen.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use isochrone_ident::NodeId;
-use isochrone_placement::{Candidate, ClassPlacement, Goal, RegionWeights, RoundTrips, SlotTable, TableInputs, strong_width};
+use isochrone_ident::{Namespace, NodeId};
+use isochrone_placement::{
+    Candidate, ClassPlacement, Demand, Goal, Policy, RegionWeights, RoundTrips, SlotTable, TableInputs, strong_width,
+};
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::command::{Command, Member, Tables};
+use crate::log_entry::{EpochTables, LogCommand};
 use crate::options::Observations;
 use crate::state::ClusterState;
 
@@ -23,6 +26,8 @@ pub struct NextTables<'a> {
     pub is_removal: bool,
     weights: RegionWeights,
     round_trips: RoundTrips,
+    /// The traffic of the namespaces whose tables follow it.
+    pub(crate) demands: BTreeMap<Namespace, Demand>,
 }
 
 impl<'a> NextTables<'a> {
@@ -34,7 +39,17 @@ impl<'a> NextTables<'a> {
         } else {
             (state.weights.clone(), RoundTrips::default())
         };
-        Self { state, candidates: candidates(state.members.values()), width: state.file.width, is_removal: false, weights, round_trips }
+        let followed = state.policies.groups().iter().filter_map(|group| group.policy.follows.as_ref());
+        let demands = followed.filter_map(|ns| Some((ns.clone(), seen.demand(ns)?))).collect();
+        Self {
+            state,
+            demands,
+            candidates: candidates(state.members.values()),
+            width: state.file.width,
+            is_removal: false,
+            weights,
+            round_trips,
+        }
     }
 
     pub(crate) fn with_round_trips(self, round_trips: RoundTrips) -> Self {
@@ -51,7 +66,7 @@ impl<'a> NextTables<'a> {
 
     /// Whether every candidate is in the newest table.
     pub(crate) fn are_all_placed(&self) -> bool {
-        let placed = newest(&self.state.placement.eventual).members();
+        let placed = self.state.placement.eventual.newest().members();
         self.candidates.iter().all(|candidate| placed.binary_search(&candidate.node).is_ok())
     }
 
@@ -72,21 +87,52 @@ impl<'a> NextTables<'a> {
         self.table(&self.eventual_inputs(), &self.state.placement.eventual)
     }
 
-    /// Both tables.
-    pub(crate) fn tables(&self) -> Tables {
-        self.tables_of(self.eventual(), self.table(&self.strong_inputs(), &self.state.placement.strong))
+    /// The table of a policy. `current` is the table on which the keys of its namespaces are, if they have any.
+    #[must_use]
+    pub fn policy_table(&self, policy: &Policy, current: Option<&SlotTable>) -> SlotTable {
+        let inputs = self.policy_inputs(policy);
+        match self.placed_table(policy) {
+            Some(placed) if self.is_removal => inputs.repaired(placed),
+            Some(placed) => inputs.rebalanced(placed),
+            None => current.map_or_else(|| inputs.first_table(), |current| inputs.rebalanced(current)),
+        }
     }
 
-    /// Both tables, if the round trips make one of them worth replacing.
-    pub(crate) fn improved(&self) -> Option<Tables> {
-        let eventual = newest(&self.state.placement.eventual);
-        let strong = newest(&self.state.placement.strong);
-        match (self.eventual_inputs().improved(eventual), self.strong_inputs().improved(strong)) {
-            (None, None) => None,
-            (new_eventual, new_strong) => {
-                Some(self.tables_of(new_eventual.unwrap_or_else(|| eventual.clone()), new_strong.unwrap_or_else(|| strong.clone())))
-            }
+    /// The newest table that was computed for a policy.
+    #[must_use]
+    pub fn placed_table(&self, policy: &Policy) -> Option<&'a SlotTable> {
+        let mut groups = self.state.policies.groups().iter();
+        groups.find(|group| group.is_up_to_date && group.policy == *policy).map(|group| group.class.newest())
+    }
+
+    /// All tables.
+    pub(crate) fn tables(&self) -> EpochTables {
+        let mut policies = BTreeMap::new();
+        for group in self.state.policies.groups() {
+            policies.entry(group.policy.clone()).or_insert_with(|| self.policy_table(&group.policy, Some(group.class.newest())));
         }
+        let strong = self.table(&self.strong_inputs(), &self.state.placement.strong);
+        EpochTables { default: self.tables_of(self.eventual(), strong), policies }
+    }
+
+    /// All tables, if the round trips or the traffic make one of them worth replacing. All must be up to date.
+    pub(crate) fn improved(&self) -> Option<EpochTables> {
+        let mut is_improved = false;
+        let mut improve = |inputs: TableInputs<'_>, class: &ClassPlacement| {
+            let improved = inputs.improved(class.newest());
+            is_improved |= improved.is_some();
+            improved.unwrap_or_else(|| class.newest().clone())
+        };
+        let eventual = improve(self.eventual_inputs(), &self.state.placement.eventual);
+        let strong = improve(self.strong_inputs(), &self.state.placement.strong);
+        let groups = self.state.policies.groups().iter();
+        let policies = groups.map(|group| (group.policy.clone(), improve(self.policy_inputs(&group.policy), &group.class))).collect();
+        is_improved.then(|| EpochTables { default: self.tables_of(eventual, strong), policies })
+    }
+
+    fn policy_inputs(&self, policy: &Policy) -> TableInputs<'_> {
+        let demand = policy.follows.as_ref().and_then(|ns| self.demands.get(ns)).cloned();
+        TableInputs::of_policy(&self.candidates, policy, &self.round_trips, demand)
     }
 
     fn eventual_inputs(&self) -> TableInputs<'_> {
@@ -99,7 +145,7 @@ impl<'a> NextTables<'a> {
     }
 
     fn table(&self, inputs: &TableInputs<'_>, class: &ClassPlacement) -> SlotTable {
-        if self.is_removal { inputs.repaired(newest(class)) } else { inputs.rebalanced(newest(class)) }
+        if self.is_removal { inputs.repaired(class.newest()) } else { inputs.rebalanced(class.newest()) }
     }
 
     /// The basis covers all members, even drained ones, so that the leader does not undo a drain with a new epoch.
@@ -107,11 +153,6 @@ impl<'a> NextTables<'a> {
         let basis = basis(&candidates(self.state.members.values()), &self.weights, self.width);
         Tables::new(eventual, strong, basis, self.weights.clone())
     }
-}
-
-/// The table that slots are moving to, or else the current one.
-fn newest(class: &ClassPlacement) -> &SlotTable {
-    class.next().unwrap_or(class.current())
 }
 
 /// The tables for members that hold no data yet, by the ranking alone.
@@ -133,8 +174,8 @@ pub(crate) fn give_up_command(state: &ClusterState, nodes: &BTreeSet<NodeId>) ->
 }
 
 /// Builds the command that begins the epoch after that of `state`.
-pub(crate) fn begin_command(state: &ClusterState, tables: Tables) -> Command {
-    Command::BeginEpoch { from: (state.placement.eventual.epoch, state.placement.strong.epoch), tables: Box::new(tables) }
+pub(crate) fn begin_command(state: &ClusterState, tables: EpochTables) -> LogCommand {
+    LogCommand::begin_epoch((state.placement.eventual.epoch, state.placement.strong.epoch), tables)
 }
 
 impl ClusterState {

@@ -52,6 +52,7 @@ use crate::eventual::retries::RetriedWrites;
 use crate::eventual::slot_fetcher::FetchedSlots;
 use crate::eventual::slot_fetcher::SlotFetcher;
 use crate::eventual::write::WritePath;
+use crate::eventual::write_leases::{LeaseState, WriteLeases};
 use crate::membership::ClusterMembership;
 use crate::membership::activation::FileActivation;
 use crate::membership::departure::OwnDeparture;
@@ -125,6 +126,7 @@ pub(crate) fn assemble(
         runtime: tokio::runtime::Handle::current(), mesh, council, clock, traffic, flushes);
     // An earlier run cannot have promised a watermark beyond its last timestamp.
     let watermarks = part!(MemberWatermarks uses local; owns horizon: Mutex::new(Horizon::default()), heard_from_all: AtomicU64::new(0),
+        heard_from_lease_holders: AtomicU64::new(0), expired_leases: Mutex::default(),
         stable_through: AtomicU64::new(0), highest_stable: AtomicU64::new(store.collected_through().0), settled: AtomicU64::new(0),
         promised: AtomicU64::new(stored.last.0), delivered: AtomicU64::new(stored.promised.0),
         verified_through: AtomicU64::new(u64::MAX), pulls: Mutex::default(), heard: watch::Sender::new(()), requested: Mutex::default());
@@ -137,7 +139,8 @@ pub(crate) fn assemble(
     let watermark_exchange = part!(WatermarkExchange uses local, watermarks, operations; owns reports: Mutex::default());
     let states = part!(StateExchange uses local, watermarks, announcements, operations, store; owns audits: ByteAudits::default());
     let reads = part!(ReadPath uses local, watermarks, sessions, operations, states, store; owns copies);
-    let writes = part!(WritePath uses local, watermarks, sessions, operations, states, reads, store; owns
+    let leases = part!(WriteLeases uses local, watermarks; owns state: LeaseState::default());
+    let writes = part!(WritePath uses local, watermarks, sessions, operations, states, reads, leases, store; owns
         retries: RetriedWrites::new(local.options.recent_writes_bytes), actors);
     let anti_entropy = part!(AntiEntropy uses local, watermarks, operations, states, reads, store; owns repair: RepairState::new());
     let receiver = part!(ReplicationReceiver uses local, watermarks, states, writes, anti_entropy; owns streams: IncomingStreams::new());
@@ -151,7 +154,7 @@ pub(crate) fn assemble(
     let backup = part!(BackupService uses local, watermarks, operations, writes, strong_path, store; owns
         backups: BackupState::default());
     let redis = part!(RedisPath uses local, watermarks, operations, reads, writes, strong_path, formats, watching, store;
-        owns state: RedisState::new(local.environment.seed ^ stored.incarnation.0.rotate_left(40), &store, Arc::clone(&state.placement)));
+        owns state: RedisState::new(local.environment.seed ^ stored.incarnation.0.rotate_left(40), &store, local.view.load_full()));
     let upkeep = part!(StoreUpkeep uses local, watermarks, operations, reads, writes, anti_entropy, watching, redis, store);
     let activation = part!(FileActivation uses local; owns origins, active: watch::Sender::new(None));
     let membership = part!(ClusterMembership uses local, watermarks, operations, strong_path, watching, redis, activation, eraser, store;

@@ -48,6 +48,7 @@ pub use cluster::clock::SteadyClock;
 pub use cluster::emulate::EmulatedNetwork;
 pub use cluster::identity::IdentityError;
 pub use cluster::key_sample::{KeySample, SampledRequest};
+pub use cluster::lookups::RemoteWaits;
 pub use components::Node;
 #[allow(deprecated)]
 pub use deprecated::{SurveyAnswerer, TakeOrigins, TakeTokens};

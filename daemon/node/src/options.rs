@@ -373,6 +373,12 @@ pub enum Mutation {
     ForwardToStoppingPeer,
     /// C9: uses are reported no more often while slots move.
     SlowUsesInMove,
+    /// E10: a read joins a fetch that began before the key's last invalidation.
+    JoinOutdatedFetch,
+    /// R4: a home runs a forwarded batch after its sender may have given up.
+    IgnoreFence,
+    /// E15: a daemon accepts writes without its lease.
+    WriteWithoutLease,
 }
 
 impl Mutation {

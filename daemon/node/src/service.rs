@@ -95,10 +95,13 @@ impl Service for PeerRouter {
                 crate::operator::survey::SURVEY => return components.operator.survey.serve(body.bytes).await,
                 wire::CERTIFICATES => return components.serve_certificate_call(from, body.bytes).await,
                 wire::READ => components.reads.serve_read(from, &body, deadline).await,
+                wire::READ_HEDGE => components.reads.serve_hedge(from, &body, deadline).await,
+                wire::WRITE_LEASE => components.writes.leases.serve(from, &body),
                 wire::LIST => components.reads.serve_list(&body, deadline).await,
                 wire::COUNT => components.reads.serve_count(&body, CountedKeys::All, deadline).await,
                 wire::COUNT_EXPIRING => components.reads.serve_count(&body, CountedKeys::Expiring, deadline).await,
-                wire::FETCH => components.slot_fetcher.serve_fetch(&body),
+                wire::FETCH | wire::FETCH_TABLE => components.slot_fetcher.serve_fetch(service, &body),
+                wire::NAMESPACE_USE => components.operator.serve_namespace_use(&body),
                 wire::FILLED => components.slot_fetcher.serve_fetched_slots(&body),
                 wire::PULL | wire::PULL_KEYS => components.states.serve_pull(service, from, &body),
                 wire::READ_REPAIR => components.reads.serve_read_repair(&body).await,
@@ -186,7 +189,7 @@ impl NodeComponents {
             (wire::READ, body) => {
                 self.reads.serve_read(from, &ask.with(body), Instant::now() + self.local.options.read_deadline).await.ok()?
             }
-            (wire::FETCH, body) => self.slot_fetcher.serve_fetch(&ask.with(body)).ok()?,
+            (service @ (wire::FETCH | wire::FETCH_TABLE), body) => self.slot_fetcher.serve_fetch(service, &ask.with(body)).ok()?,
             (service @ (wire::PULL | wire::PULL_KEYS), body) => self.states.serve_pull(service, from, &ask.with(body)).ok()?,
             _ => return None,
         };

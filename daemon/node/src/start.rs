@@ -156,7 +156,7 @@ impl Node {
             incarnation: stored.incarnation,
         };
         let traffic = RegionTraffic::new();
-        let seen = MeshObservations { mesh: mesh.clone(), me: me.node, format: Arc::clone(&formats.format) };
+        let seen = MeshObservations { mesh: mesh.clone(), me: me.node, format: Arc::clone(&formats.format), traffic: traffic.clone() };
         let mut council_options = CouncilOptions::new(me.clone(), parts.identity.cluster.clone(), parts.environment.seed);
         council_options.observations = Arc::new(seen);
         council_options.on_fatal = Arc::clone(&parts.environment.on_fatal);
@@ -309,6 +309,12 @@ impl Node {
         start_over::keep_unacknowledged(&self.components.membership, data_dir);
     }
 
+    /// The namespaces in which this daemon's clients have waited for other regions.
+    #[must_use]
+    pub fn remote_waits(&self) -> Vec<crate::cluster::lookups::RemoteWaits> {
+        self.components.local.lookups.remote_waits()
+    }
+
     /// The node's store, for checks by a simulation.
     #[doc(hidden)]
     #[must_use]
@@ -366,6 +372,8 @@ fn spawn_tasks(components: &Arc<NodeComponents>, admission: &Arc<PeerAdmission>,
     components.local.spawn(upkeep::sweep(Arc::clone(&components.upkeep)));
     components.local.spawn(upkeep::free_flushed_keys(Arc::clone(&components.upkeep)));
     components.local.spawn(Arc::clone(&components.operator.eraser).run());
+    components.local.spawn(Arc::clone(&components.writes.leases).keep_renewing());
+    components.local.spawn(Arc::clone(&components.operator).follow_traffic());
     components.local.spawn(copies::follow_all(Arc::clone(&components.reads)));
     components.local.spawn(slot_fetcher::fetch_gained_slots(Arc::clone(&components.slot_fetcher)));
     components.local.spawn(slot_fetcher::drive(Arc::clone(&components.slot_fetcher)));
@@ -385,7 +393,7 @@ fn observe_commits(components: &Arc<NodeComponents>) {
     let weak = Arc::downgrade(components);
     components.store.observe(Arc::new(move |changed| {
         if let Some(components) = weak.upgrade() {
-            components.reads.copies.committed(changed);
+            components.reads.committed(changed);
             components.watching.note_commit(changed);
         }
     }));

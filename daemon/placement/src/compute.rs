@@ -1,11 +1,13 @@
 //! Rules P2, P3 and P7: computes a slot table from the candidates, the round trips and the table that it replaces.
 
+use std::borrow::Cow;
+
 use isochrone_ident::{SLOTS, Slot};
 
 use crate::latency::{Goal, RegionDistances};
 use crate::region_choice::{Earlier, RegionChoice};
 use crate::topology::CandidateTopology;
-use crate::{Candidate, RegionWeights, RoundTrips, SlotTable, WIDTH_MAX};
+use crate::{Candidate, Demand, Policy, RegionWeights, RoundTrips, SlotTable, WIDTH_MAX};
 
 /// A table is replaced if the mean latency would fall by this fraction, and by [`GAIN_MS_MIN`].
 const GAIN_MIN: f64 = 0.03;
@@ -39,11 +41,15 @@ pub fn compute(candidates: &[Candidate], weights: &RegionWeights, width: u8, cla
 /// of floating-point logarithms, so only the council's table is authoritative. Each computation costs O(`SLOTS` x candidates).
 #[derive(Debug, Clone)]
 pub struct TableInputs<'a> {
-    candidates: &'a [Candidate],
+    candidates: Cow<'a, [Candidate]>,
     weights: RegionWeights,
     width: u8,
     goal: Goal,
     round_trips: &'a RoundTrips,
+    /// How many replicas each of a slot's regions holds, if the regions are large enough.
+    per_region: usize,
+    /// `None` for a balanced table, for as many requests from each region.
+    demand: Option<Demand>,
 }
 
 impl<'a> TableInputs<'a> {
@@ -51,7 +57,18 @@ impl<'a> TableInputs<'a> {
     /// order is used. If there are more than [`MEMBERS_MAX`](crate::MEMBERS_MAX), those with the lowest ids are used.
     #[must_use]
     pub fn new(candidates: &'a [Candidate], width: u8, goal: Goal, round_trips: &'a RoundTrips) -> Self {
-        Self { candidates, weights: RegionWeights::default(), width: width.clamp(1, WIDTH_MAX), goal, round_trips }
+        let width = width.clamp(1, WIDTH_MAX);
+        Self { candidates: candidates.into(), weights: RegionWeights::default(), width, goal, round_trips, per_region: 1, demand: None }
+    }
+
+    /// The inputs of a policy's table (P8). While its `demand` is not known, a table that follows one stays as it is.
+    #[must_use]
+    pub fn of_policy(all: &[Candidate], policy: &Policy, round_trips: &'a RoundTrips, demand: Option<Demand>) -> Self {
+        let (candidates, width) = policy.resolve(all);
+        let demand = policy.follows.as_ref().map(|_| demand.unwrap_or_default());
+        let goal = if demand.is_some() { Goal::Both } else { Goal::FirstRead };
+        let per_region = policy.per_region.filter(|_| policy.replicas.is_some()).map_or(1, usize::from).max(1);
+        Self { candidates: candidates.into(), weights: RegionWeights::default(), width, goal, round_trips, per_region, demand }
     }
 
     /// Multiplies the capacities in each region by its factor.
@@ -85,18 +102,41 @@ impl<'a> TableInputs<'a> {
     pub fn improved(&self, current: &SlotTable) -> Option<SlotTable> {
         let next = self.rebalanced(current);
         let topology = self.topology();
-        let distances = RegionDistances::new(topology.regions(), self.round_trips);
-        let choice = RegionChoice::new(&topology, &distances, self.goal, topology.depth(self.width));
+        let distances = self.distances(&topology);
+        let choice = self.choice(&topology, &distances);
         let before = choice.quality_of(current);
         let after = choice.quality_of(&next);
         let is_faster = before.mean_ms - after.mean_ms >= GAIN_MS_MIN.max(before.mean_ms * GAIN_MIN);
         let is_better_spread = after.missing_continents < before.missing_continents;
-        let relieves_node = topology.peak_load(current) > topology.peak_load(&next).max(1.0) * OVERLOAD_MAX;
+        let relieves_node = self.demand.is_none() && topology.peak_load(current) > topology.peak_load(&next).max(1.0) * OVERLOAD_MAX;
         (is_faster || is_better_spread || relieves_node).then_some(next)
     }
 
     fn topology(&self) -> CandidateTopology {
-        CandidateTopology::new(self.candidates, &self.weights, self.width)
+        CandidateTopology::new(&self.candidates, &self.weights, self.width)
+    }
+
+    fn distances(&self, topology: &CandidateTopology) -> RegionDistances {
+        let Some(demand) = &self.demand else { return RegionDistances::new(topology.regions(), self.round_trips) };
+        let clients = demand.requests.iter().map(|(region, percent)| (region, f64::from(*percent)));
+        RegionDistances::with_clients(topology.regions(), self.round_trips, clients)
+    }
+
+    /// How many replicas each of a slot's regions holds, or 1 if they are spread evenly.
+    fn group_size(&self, topology: &CandidateTopology) -> usize {
+        let depth = topology.depth(self.width);
+        let is_possible = depth.is_multiple_of(self.per_region)
+            && topology.region_sizes().all(|nodes| nodes >= self.per_region)
+            && topology.regions().len() >= depth / self.per_region;
+        if is_possible { self.per_region } else { 1 }
+    }
+
+    fn choice<'b>(&self, topology: &'b CandidateTopology, distances: &'b RegionDistances) -> RegionChoice<'b> {
+        let choice = RegionChoice::new(topology, distances, self.goal, topology.depth(self.width) / self.group_size(topology));
+        let Some(demand) = &self.demand else { return choice };
+        let each = self.group_size(topology) as f64;
+        let room = |region| demand.room.get(region).map_or(1.0, |percent| f64::from(*percent) / 100.0 / each);
+        choice.limited_only_by(topology.regions().iter().map(room).collect())
     }
 
     fn table(&self, earlier: Earlier<'_>) -> SlotTable {
@@ -108,11 +148,12 @@ impl<'a> TableInputs<'a> {
     /// Assigns replicas to all slots in order. Each slot uses the capacity that earlier slots have left below the caps.
     fn assign_slots(&self, topology: &mut CandidateTopology, earlier: Earlier<'_>) -> Vec<u16> {
         let depth = topology.depth(self.width);
-        let distances = RegionDistances::new(topology.regions(), self.round_trips);
+        let each = self.group_size(topology);
+        let distances = self.distances(topology);
         let chosen_regions = if self.round_trips.is_empty() && matches!(earlier, Earlier::Nothing) {
             Vec::new()
         } else {
-            RegionChoice::new(topology, &distances, self.goal, depth).choose(earlier)
+            self.choice(topology, &distances).choose(earlier)
         };
         let kept = Vec::from_iter(Slot::all().map(|slot| match earlier {
             Earlier::Kept(table) => Vec::from_iter(table.replicas(slot).filter_map(|node| topology.site_of(node))),
@@ -128,7 +169,8 @@ impl<'a> TableInputs<'a> {
                 continue;
             }
             let chosen = chosen_regions.get(slot.index()).map_or(&[][..], Vec::as_slice);
-            for contender in topology.rank(slot, depth, kept).pick(depth, chosen) {
+            let ranking = topology.rank(slot, depth, kept);
+            for contender in if each > 1 { ranking.pick_regions(depth / each, each, chosen) } else { ranking.pick(depth, chosen) } {
                 if !kept.contains(&contender.site()) {
                     topology.assign(contender.site());
                 }

@@ -125,17 +125,28 @@ impl ClassPlacement {
     /// # Errors
     /// [`BeginError`]. Nothing has changed.
     pub fn begin(&mut self, next: SlotTable) -> Result<(), BeginError> {
+        let moving = self.changed_slots(&next);
+        self.begin_moving(next, &moving)
+    }
+
+    /// The slots that have replicas, and get others in `next`.
+    pub(crate) fn changed_slots(&self, next: &SlotTable) -> SlotSet {
+        let is_changed = |slot: &Slot| {
+            let old = self.current.replicas(*slot);
+            !old.is_empty() && !old.eq(next.replicas(*slot))
+        };
+        Slot::all().filter(is_changed).collect()
+    }
+
+    /// Like [`Self::begin`], where `moving` includes the changed slots.
+    pub(crate) fn begin_moving(&mut self, next: SlotTable, moving: &SlotSet) -> Result<(), BeginError> {
         if self.is_moving() {
             return Err(BeginError::Moving(Epoch(self.epoch.0.saturating_add(1))));
         }
         if next.members().is_empty() && !self.current.members().is_empty() {
             return Err(BeginError::NoNodes);
         }
-        let nothing_to_move = |slot: &Slot| {
-            let (old, new) = (self.current.replicas(*slot), next.replicas(*slot));
-            old.is_empty() || old.eq(new)
-        };
-        self.moved = Slot::all().filter(nothing_to_move).collect();
+        self.moved = Slot::all().filter(|slot| !moving.contains(*slot)).collect();
         self.next = Some(next);
         self.finish();
         Ok(())
@@ -154,6 +165,17 @@ impl ClassPlacement {
     /// A copy with another epoch and other tables, but the same moved slots. `next` must be `Some` while any slot is moving.
     pub(crate) fn replaced(&self, epoch: Epoch, current: SlotTable, next: Option<SlotTable>) -> Self {
         Self { epoch, current, next, moved: self.moved.clone() }
+    }
+
+    /// A copy in the same phases, with each table replaced.
+    pub(crate) fn with_tables(&self, replace: impl Fn(&SlotTable) -> SlotTable) -> Self {
+        self.replaced(self.epoch, replace(&self.current), self.next.as_ref().map(replace))
+    }
+
+    /// The table that slots are moving to, or else the current one.
+    #[must_use]
+    pub fn newest(&self) -> &SlotTable {
+        self.next.as_ref().unwrap_or(&self.current)
     }
 
     fn finish(&mut self) -> bool {

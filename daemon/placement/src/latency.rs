@@ -17,30 +17,38 @@ pub enum Goal {
     FirstRead,
     /// To the nearest majority of the replicas. A strong read or write takes this long.
     Majority,
-}
-
-impl Goal {
-    /// The position, among `replicas` sorted by distance, of the one whose response completes a request.
-    const fn deciding_replica(self, replicas: usize) -> usize {
-        match self {
-            Self::FirstRead => 0,
-            Self::Majority => replicas / 2,
-        }
-    }
+    /// To the nearest replica, and with a quarter of the weight to the nearest majority. That keeps all replicas near the clients.
+    Both,
 }
 
 /// The round trips between regions in milliseconds, by index. Within a region they count as zero.
 pub(crate) struct RegionDistances {
     ms: Vec<Vec<f64>>,
+    /// For each region that has clients, its share of the requests and its round trips.
+    clients: Vec<(f64, Vec<f64>)>,
+    /// Whether any round trip between regions is known.
+    pub(crate) is_measured: bool,
 }
 
 impl RegionDistances {
-    /// An unmeasured pair counts as the longest measured round trip.
+    /// An unmeasured pair counts as the longest measured round trip. All regions send as many requests.
     pub(crate) fn new(regions: &[Region], trips: &RoundTrips) -> Self {
+        Self::with_clients(regions, trips, regions.iter().map(|region| (region, 1.0)))
+    }
+
+    /// The same for clients in these regions, each with its amount of requests.
+    pub(crate) fn with_clients<'a>(
+        regions: &[Region],
+        trips: &RoundTrips,
+        clients: impl Iterator<Item = (&'a Region, f64)> + Clone,
+    ) -> Self {
         let in_ms = |micros: u32| f64::from(micros) / 1000.0;
-        let far = trips.iter().filter(|(a, b, _)| a != b).map(|(_, _, micros)| micros).max().map_or(FAR_MS, in_ms);
-        let distance = |a: &Region, b: &Region| if a == b { 0.0 } else { trips.between(a, b).map_or(far, in_ms) };
-        Self { ms: regions.iter().map(|a| regions.iter().map(|b| distance(a, b)).collect()).collect() }
+        let longest = trips.iter().filter(|(a, b, _)| a != b).map(|(_, _, micros)| micros).max();
+        let far = longest.map_or(FAR_MS, in_ms);
+        let row = |a: &Region| Vec::from_iter(regions.iter().map(|b| if a == b { 0.0 } else { trips.between(a, b).map_or(far, in_ms) }));
+        let total: f64 = clients.clone().map(|(_, requests)| requests).sum();
+        let clients = clients.filter(|(_, requests)| *requests > 0.0).map(|(region, requests)| (requests / total, row(region))).collect();
+        Self { ms: regions.iter().map(row).collect(), clients, is_measured: longest.is_some() }
     }
 
     /// The number of regions.
@@ -52,18 +60,21 @@ impl RegionDistances {
         self.ms[a][b]
     }
 
-    /// The latency from one region to replicas in the regions `set`.
-    fn latency_from(&self, client: usize, set: &[usize], goal: Goal) -> f64 {
-        let row = &self.ms[client];
-        let nearer = goal.deciding_replica(set.len());
-        // The sets are tiny, and this runs millions of times, so counting is quicker than sorting.
-        let is_enough = |trip: &f64| nearer == 0 || set.iter().filter(|&&other| row[other] <= *trip).count() > nearer;
-        set.iter().map(|&region| row[region]).filter(is_enough).reduce(f64::min).unwrap_or(0.0)
-    }
-
-    /// The mean of the latencies from all regions.
+    /// The mean latency of all requests to replicas in the regions `set`.
     pub(crate) fn mean_latency(&self, set: &[usize], goal: Goal) -> f64 {
-        (0..self.len()).map(|client| self.latency_from(client, set, goal)).sum::<f64>() / self.len().max(1) as f64
+        self.clients.iter().map(|(share, row)| share * latency(row, set, goal)).sum()
+    }
+}
+
+/// The latency to replicas in the regions `set`, from a client whose round trips are `row`.
+fn latency(row: &[f64], set: &[usize], goal: Goal) -> f64 {
+    let trips = set.iter().map(|&region| row[region]);
+    // The sets are small, and this runs millions of times, so counting is quicker than sorting.
+    let reaches_majority = |trip: &f64| set.iter().filter(|&&other| row[other] <= *trip).count() > set.len() / 2;
+    match goal {
+        Goal::FirstRead => trips.reduce(f64::min).unwrap_or(0.0),
+        Goal::Majority => trips.filter(reaches_majority).reduce(f64::min).unwrap_or(0.0),
+        Goal::Both => latency(row, set, Goal::FirstRead) + latency(row, set, Goal::Majority) / 4.0,
     }
 }
 
@@ -101,8 +112,8 @@ pub fn expected_latencies(
     let mut expected = vec![ExpectedLatency::default(); names.len()];
     for (set, share) in &sets {
         for (client, expected) in expected.iter_mut().enumerate() {
-            expected.first_read_ms += share * distances.latency_from(client, set, Goal::FirstRead);
-            expected.majority_ms += share * distances.latency_from(client, set, Goal::Majority);
+            expected.first_read_ms += share * latency(&distances.ms[client], set, Goal::FirstRead);
+            expected.majority_ms += share * latency(&distances.ms[client], set, Goal::Majority);
             if set.contains(&client) {
                 expected.local_share += share;
             }
@@ -124,9 +135,10 @@ mod tests {
         let [a, b, c] = regions();
         let trips = [(a.clone(), b.clone(), 75_000), (a, c.clone(), 165_000), (b, c, 232_000)].into_iter().collect();
         let distances = RegionDistances::new(&regions(), &trips);
-        assert_eq!(distances.mean_latency(&[0, 1, 2], Goal::Majority), (75.0 + 75.0 + 165.0) / 3.0);
-        assert_eq!(distances.mean_latency(&[0, 0, 1], Goal::Majority), (0.0 + 75.0 + 165.0) / 3.0);
-        assert_eq!(distances.mean_latency(&[0, 1], Goal::FirstRead), 165.0 / 3.0);
+        let sum = |set: &[usize], goal| (3.0 * distances.mean_latency(set, goal)).round();
+        assert_eq!(sum(&[0, 1, 2], Goal::Majority), 75.0 + 75.0 + 165.0);
+        assert_eq!(sum(&[0, 0, 1], Goal::Majority), 0.0 + 75.0 + 165.0);
+        assert_eq!(sum(&[0, 1], Goal::FirstRead), 165.0);
     }
 
     #[test]

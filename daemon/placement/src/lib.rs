@@ -57,6 +57,9 @@
 //! four standard deviations away and rarely reached. With 1,000 nodes (12 each), it is one standard deviation away. A slot that finds a
 //! node full goes to the next node, so a change then moves up to a quarter more.
 //!
+//! **P8.** An eventual namespace with a [`Policy`] has the table of that policy ([`PolicyTables`]). One that follows its [`Demand`] has no
+//! rule for continents and no load cap, apart from the space in each region.
+//!
 //! # Phases
 //!
 //! All slots of a class are STABLE in epoch e until the council begins the next epoch. Each slot whose replica set changes then becomes
@@ -74,6 +77,8 @@ mod epoch;
 mod joins;
 mod latency;
 mod plan;
+mod policy;
+mod policy_tables;
 mod quorum;
 mod recovery;
 mod region_choice;
@@ -93,9 +98,11 @@ pub use epoch::{BeginError, ClassPlacement, InvalidClass, Phase, Placement};
 pub use joins::Joins;
 pub use latency::{ExpectedLatency, Goal, expected_latencies};
 pub use plan::{Amount, NodeChange, Plan, plan};
+pub use policy::{Demand, Policy, UnmetPolicy};
+pub use policy_tables::{POLICIES_MAX, POLICY_REPLICAS_MAX, PolicyAssignments, PolicyGroup, PolicyTables};
 pub use quorum::strong_width;
 pub use recovery::Cut;
 pub use slot::{InvalidSlotSet, SlotSet, slot_of};
-pub use table::{InvalidTable, MEMBERS_MAX, Replicas, SlotTable, WIDTH_MAX};
+pub use table::{InvalidTable, MEMBERS_MAX, POLICY_WIDTH_MAX, Replicas, SlotTable, WIDTH_MAX};
 pub use weight_tracker::{WeightOptions, WeightTracker};
 pub use weights::{InvalidStep, RegionWeights, RoundTrips, WeightStep};

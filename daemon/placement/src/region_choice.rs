@@ -33,6 +33,8 @@ const RANK_MS: f64 = 0.05;
 const MOVE_MS: f64 = 3.0;
 /// A region gets more or less than its fair share only where that gains this much. It exceeds the cost of a move.
 const BALANCE_MS: f64 = 4.0;
+/// The same in a table that follows its traffic, where balance moves nothing.
+const FOLLOWING_BALANCE_MS: f64 = 0.5;
 /// The price of a region that is at its cap.
 const FULL_MS: f64 = 1e6;
 /// How much one slot changes a price, in each pass over the slots. Only the choices of the last pass count.
@@ -69,6 +71,8 @@ pub(crate) struct RegionChoice<'a> {
     /// Whether each region has a node for one more.
     is_eligible: Vec<bool>,
     continents: Vec<Vec<usize>>,
+    /// In a table that follows its traffic, the fraction of the slots that each region has space for.
+    room: Option<Vec<f64>>,
 }
 
 /// A set of regions, as bits for their positions in a slot's pool.
@@ -91,6 +95,8 @@ struct SlotOptions {
 /// A region's price, and the fractions of the slots that it should get.
 struct RegionPrice {
     ms: f64,
+    /// Beyond this price, the region's load may leave its fair share.
+    balance_ms: f64,
     least: f64,
     fair: f64,
     most: f64,
@@ -102,8 +108,8 @@ struct RegionPrice {
 impl RegionPrice {
     fn update(&mut self, is_chosen: bool, step_ms: f64) {
         let target = match self.ms {
-            ms if ms > BALANCE_MS => self.most,
-            ms if ms < -BALANCE_MS => self.least,
+            ms if ms > self.balance_ms => self.most,
+            ms if ms < -self.balance_ms => self.least,
             _ => self.fair,
         };
         self.ms += step_ms * (f64::from(u8::from(is_chosen)) - target);
@@ -113,19 +119,24 @@ impl RegionPrice {
 impl<'a> RegionChoice<'a> {
     /// `depth` is the number of replicas of a slot.
     pub(crate) fn new(topology: &'a CandidateTopology, distances: &'a RegionDistances, goal: Goal, depth: usize) -> Self {
-        let replicas = if goal == Goal::FirstRead { depth.min(READ_REPLICAS) } else { depth };
+        let replicas = if goal == Goal::Majority { depth } else { depth.min(READ_REPLICAS) };
         let sizes = topology.region_sizes();
         let (level, extra) = level(replicas, &sizes);
         let base = sizes.clone().map(|nodes| nodes.min(level)).collect();
         let is_eligible = sizes.map(|nodes| nodes > level).collect();
-        let needs_continents = level == 0 && replicas >= CONTINENT_REPLICAS_MIN;
+        let needs_continents = distances.is_measured && level == 0 && replicas >= CONTINENT_REPLICAS_MIN;
         let continents = if needs_continents { large_continents(distances, goal) } else { Vec::new() };
-        Self { topology, distances, goal, replicas, base, extra, is_eligible, continents }
+        Self { topology, distances, goal, replicas, base, extra, is_eligible, continents, room: None }
+    }
+
+    /// Replaces the rule for continents and the bounds on the load by the fraction of the slots that each region has space for.
+    pub(crate) fn limited_only_by(self, room: Vec<f64>) -> Self {
+        Self { continents: Vec::new(), room: Some(room), ..self }
     }
 
     /// The chosen regions of each slot. Empty if there is nothing to choose, or if every region serves its own reads anyway.
     pub(crate) fn choose(&self, earlier: Earlier<'_>) -> Vec<Vec<usize>> {
-        if self.extra == 0 || (self.goal == Goal::FirstRead && !self.base.contains(&0)) {
+        if self.extra == 0 || (self.goal != Goal::Majority && !self.base.contains(&0)) {
             return Vec::new();
         }
         let mut set_lists = Vec::new();
@@ -163,22 +174,22 @@ impl<'a> RegionChoice<'a> {
 
     /// Reads gain little from an uneven load, and the smallest cache bounds what a slot holds. Majorities gain more.
     fn prices(&self) -> Vec<RegionPrice> {
-        let (least, most) = match self.goal {
-            Goal::FirstRead => (0.9, 1.1),
-            Goal::Majority => (0.5, 1.24),
+        let (least, most) = if self.goal == Goal::Majority { (0.5, 1.24) } else { (0.9, 1.1) };
+        let slots = |fraction: f64| if fraction < 1.0 { cap(fraction / LOAD_CAP) } else { u32::MAX };
+        let price = |(region, share): (usize, f64)| {
+            let extra = |factor: f64| (share * factor - self.base[region] as f64).clamp(0.0, 1.0);
+            let fair = extra(1.0);
+            let cap = slots(extra(LOAD_CAP));
+            let balanced = RegionPrice { ms: 0.0, balance_ms: BALANCE_MS, least: extra(least), fair, most: extra(most), load: 0, cap };
+            let Some(most) = self.room.as_ref().map(|room| room[region]) else { return balanced };
+            RegionPrice { balance_ms: FOLLOWING_BALANCE_MS, least: 0.0, fair: fair.min(most), most, cap: slots(most), ..balanced }
         };
-        let price = |(share, &base): (f64, &usize)| {
-            let base = base as f64;
-            let extra = |factor: f64| (share * factor - base).clamp(0.0, 1.0);
-            let cap = if extra(LOAD_CAP) < 1.0 { cap(extra(LOAD_CAP) / LOAD_CAP) } else { u32::MAX };
-            RegionPrice { ms: 0.0, least: extra(least), fair: extra(1.0), most: extra(most), load: 0, cap }
-        };
-        self.topology.fair_shares(self.replicas).into_iter().zip(&self.base).map(price).collect()
+        self.topology.fair_shares(self.replicas).into_iter().enumerate().map(price).collect()
     }
 
     /// The regions of the replicas that count for the latency. Nodes that are no candidates are left out.
     fn regions_in(&self, table: &SlotTable, slot: Slot) -> Vec<usize> {
-        let replicas = table.replicas(slot).take(if self.goal == Goal::FirstRead { self.replicas } else { usize::MAX });
+        let replicas = table.replicas(slot).take(if self.goal == Goal::Majority { usize::MAX } else { self.replicas });
         replicas.filter_map(|node| self.topology.site_of(node)).map(|site| self.topology.region_of(site)).collect()
     }
 

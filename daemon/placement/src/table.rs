@@ -6,8 +6,11 @@ use isochrone_ident::{NodeId, SLOTS, Slot};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3Default;
 
-/// The maximum size of a replica set.
+/// The maximum size of a replica set in the default tables.
 pub const WIDTH_MAX: u8 = 7;
+
+/// The maximum size of a replica set in the table of a policy.
+pub const POLICY_WIDTH_MAX: u8 = 32;
 
 /// The maximum number of nodes in a table.
 pub const MEMBERS_MAX: usize = 16_384;
@@ -18,8 +21,8 @@ const VACANT: u16 = u16::MAX;
 /// Why a table from a peer or a disk was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidTable {
-    /// A width outside `1..=7`.
-    #[error("invalid replica set width {0}: expected 1 to 7")]
+    /// A width outside `1..=32`.
+    #[error("invalid replica set width {0}: expected 1 to 32")]
     Width(u8),
     /// More nodes than [`MEMBERS_MAX`].
     #[error("the slot table has {0} nodes, but at most 16384 are allowed")]
@@ -73,7 +76,7 @@ impl SlotTable {
     /// # Errors
     /// [`InvalidTable`] if the parts are inconsistent. They may come from a peer, so everything is checked.
     pub fn from_parts(width: u8, members: Vec<NodeId>, cells: Vec<u16>) -> Result<Self, InvalidTable> {
-        if !(1..=WIDTH_MAX).contains(&width) {
+        if !(1..=POLICY_WIDTH_MAX).contains(&width) {
             return Err(InvalidTable::Width(width));
         }
         if members.len() > MEMBERS_MAX {
@@ -111,6 +114,14 @@ impl SlotTable {
         Self::from_valid_parts(width as u8, members, cells)
     }
 
+    /// The table of each slot's first `width` replicas.
+    #[must_use]
+    pub fn truncated(&self, width: u8) -> Self {
+        let width = width.clamp(1, self.width);
+        let cells = Slot::all().flat_map(|slot| self.cells_of(slot).iter().copied().take(width.into())).collect();
+        Self::from_valid_parts(width, self.members.clone(), cells)
+    }
+
     fn is_valid_row(&self, slot: Slot) -> bool {
         let (row, cells) = (self.row(slot), self.cells_of(slot));
         let known = row.iter().all(|&cell| usize::from(cell) < self.members.len());
@@ -138,7 +149,7 @@ impl SlotTable {
         Replicas { members: &self.members, cells: self.row(slot) }
     }
 
-    /// How many replicas each slot should have, 1 to 7.
+    /// How many replicas each slot should have, 1 to 32.
     #[must_use]
     pub const fn width(&self) -> u8 {
         self.width
@@ -218,7 +229,7 @@ impl From<SlotTable> for EncodedTable {
     }
 }
 
-/// An iterator over a replica set, in order of preference. It yields at most seven distinct nodes, and is as cheap to copy as two slices.
+/// An iterator over a replica set, in order of preference. It yields distinct nodes, and is as cheap to copy as two slices.
 #[derive(Clone, Copy)]
 pub struct Replicas<'a> {
     members: &'a [NodeId],
@@ -307,7 +318,7 @@ mod tests {
     fn invalid_parts_are_rejected() {
         let refused = |width, members, cells| SlotTable::from_parts(width, members, cells).expect_err("unsound");
         assert_eq!(refused(0, nodes(1), cells(&[0])), InvalidTable::Width(0));
-        assert_eq!(refused(8, nodes(1), cells(&[0])), InvalidTable::Width(8));
+        assert_eq!(refused(33, nodes(1), cells(&[0])), InvalidTable::Width(33));
         assert_eq!(refused(1, nodes(MEMBERS_MAX as u128 + 1), cells(&[0])), InvalidTable::Members(MEMBERS_MAX + 1));
         assert_eq!(refused(1, vec![NodeId(1), NodeId(1)], cells(&[0])), InvalidTable::Order);
         assert_eq!(refused(2, nodes(2), cells(&[0])), InvalidTable::Cells { expected: 8192, found: 4096 });

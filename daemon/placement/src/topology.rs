@@ -237,6 +237,12 @@ impl SlotRanking<'_> {
         interleave(&lists.collect::<Vec<_>>())
     }
 
+    /// Like [`Self::pick`], with `each` replicas in each of `count` regions. All regions must have that many nodes.
+    pub(crate) fn pick_regions(&self, count: usize, each: usize, chosen: &[usize]) -> Vec<SlotContender> {
+        let region_of = |first: SlotContender| &self.topology.regions[self.topology.region_of(first.site())];
+        interleave(&Vec::from_iter(self.pick(count, chosen).into_iter().map(|first| self.pick_in(region_of(first), each))))
+    }
+
     fn pick_in(&self, region: &FailureDomain, count: usize) -> Vec<SlotContender> {
         let zones = &self.topology.zones[region.first..region.end];
         let tops = &self.tops[region.first..region.end];

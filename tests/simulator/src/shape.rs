@@ -50,6 +50,12 @@ impl Shape {
         Self::of(regions, each, rng.random_ratio(1, 3), seed)
     }
 
+    /// Nine regions of one node. In every other seed a tenth node joins late.
+    #[must_use]
+    pub fn generate_nine(seed: u64) -> Self {
+        Self::of(9, 1, seed % 2 == 1, seed)
+    }
+
     /// Builds `regions` regions of `each` nodes, plus one node in the last region if `joins_late`.
     #[must_use]
     pub fn of(regions: usize, each: usize, joins_late: bool, seed: u64) -> Self {

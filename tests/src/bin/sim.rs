@@ -23,6 +23,7 @@ Usage: cargo sim [OPTIONS]
   --restarts N      instead of --minutes: restart N daemons in turn, in each seed
   --replacements N  instead of --minutes: replace N machines, in each seed
   --sparse          use a sparse mesh, with up to thirteen daemons
+  --nine            use nine regions, and keep changing the placement policies
   --redis           send Redis commands instead of HTTP requests
   --trace           print every event; with RUST_LOG set, the daemons' logs go to standard error
 
@@ -55,6 +56,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<(Range<u64>, Plan, W
             "--restarts" => plan.turnover.get_or_insert_default().restarts = number(&value()?)?,
             "--replacements" => plan.turnover.get_or_insert_default().replacements = number(&value()?)?,
             "--sparse" => plan.has_sparse_mesh = true,
+            "--nine" => plan.has_nine_regions = true,
             "--redis" => plan = plan.for_redis(),
             "--trace" => (plan.shown, proxy.is_traced) = (true, true),
             "--soak" => workload = Workload::Soak,

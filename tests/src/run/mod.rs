@@ -39,7 +39,8 @@ const RESTART: Duration = Duration::from_millis(700);
 /// The command that replays a run.
 #[must_use]
 pub fn again(plan: &Plan) -> String {
-    let flags = [if plan.has_sparse_mesh { " --sparse" } else { "" }, if plan.has_redis { " --redis" } else { "" }].concat();
+    let flags = [(plan.has_sparse_mesh, " --sparse"), (plan.has_nine_regions, " --nine"), (plan.has_redis, " --redis")];
+    let flags: String = flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).collect();
     match plan.turnover {
         Some(TurnoverPlan { restarts, replacements }) => {
             format!("cargo sim --seed {} --restarts {restarts} --replacements {replacements}{flags}", plan.seed)
@@ -71,6 +72,8 @@ pub struct Plan {
     pub has_redis: bool,
     /// Whether the mesh is sparse (M16). A generated shape then has more daemons in each region.
     pub has_sparse_mesh: bool,
+    /// Whether a generated shape has nine regions. The placement policies then change during the run.
+    pub has_nine_regions: bool,
     /// Adjusts every daemon's options, so that a directed run reaches the case that it tests.
     pub tune: Option<fn(&mut NodeOptions)>,
     /// Restarts and replacements, with faults of their own, in place of `time` and `faults`.
@@ -96,6 +99,7 @@ impl Plan {
             has_proxies: false,
             has_redis: false,
             has_sparse_mesh: false,
+            has_nine_regions: false,
             tune: None,
             turnover: None,
             cluster_file: cluster::CLUSTER_FILE,
@@ -177,7 +181,11 @@ fn watch_panics() {
 pub fn run(plan: &Plan) -> Outcome {
     watch_panics();
     PANIC.take();
-    let generate = if plan.has_sparse_mesh { Shape::generate_large } else { Shape::generate };
+    let generate = match (plan.has_nine_regions, plan.has_sparse_mesh) {
+        (true, _) => Shape::generate_nine,
+        (false, true) => Shape::generate_large,
+        (false, false) => Shape::generate,
+    };
     let shape = plan.shape.clone().unwrap_or_else(|| generate(plan.seed));
     let shared = Arc::new(Shared::new(plan, shape));
     let mut run = Run::new(plan, Arc::clone(&shared));

@@ -15,16 +15,20 @@ mod lifecycle;
 mod membership;
 mod namespaces;
 mod new_cluster;
+mod nine_regions;
 mod planned_stops;
+mod policies;
 mod proxies;
 mod redis_contention;
 mod redis_messages;
 mod redis_pops;
 mod redis_scenarios;
 mod redis_workload;
+mod remote_keys;
 mod sparse_mesh;
 mod strong_watch;
 mod traffic;
+mod write_leases;
 
 use std::time::Duration;
 

@@ -5,6 +5,7 @@ mod cluster;
 mod finding;
 mod machines;
 mod network;
+mod placement;
 mod redis;
 mod renewal;
 #[cfg(test)]
@@ -85,6 +86,7 @@ fn run_checks(examined: &ExaminedCluster, now: WallMicros) -> Vec<CheckOutcome> 
         cluster::certificates(examined, now),
         cluster::site_certificates(examined),
         redis::clients(examined),
+        placement::remote_waits(examined),
         renewal::check(examined),
         network::clocks(examined),
         network::ports(examined),

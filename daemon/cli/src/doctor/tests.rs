@@ -39,6 +39,7 @@ fn each_fault_is_found_once_and_none_in_a_healthy_cluster() {
         ("/b/certificate_problems", json!([{ "is_outage": true, "description": "none for a.test" }]), "Problem https b: none for a.test"),
         ("/b/refused_commands", json!([{ "name": "xadd", "calls": 3 }]), "Warning redis b: calls of XADD since the daemon started: 3"),
         ("/b/lock_patterns", json!([{ "namespace": "cache", "patterns": ["lock:*"] }]), "Warning redis b: keys in `cache` look like locks"),
+        ("/b/remote_waits/0/waited", json!(600), "Warning placement b: 600 of 1000 requests to `data`"),
         ("/b/level", json!("warn"), "Warning daemons b"),
         ("/a/certificates/0/due", json!(0), "Warning certificates a"),
         ("/a/certificates/0", json!({ "ends": 1 }), "Problem certificates a"),

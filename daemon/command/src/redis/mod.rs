@@ -81,13 +81,16 @@ pub struct RedisBatch {
     pub protocol: Protocol,
     #[doc(hidden)]
     pub notice_level: NoticeLevel,
+    /// The latest timestamp that the batch may write at. Its sender may have given up after that (R4).
+    #[doc(hidden)]
+    pub fence: Option<isochrone_ident::Hlc>,
 }
 
 impl RedisBatch {
     /// Commands that are not a transaction.
     #[must_use]
     pub const fn new(database: Arc<RedisDatabase>, commands: Vec<Vec<Bytes>>, protocol: Protocol) -> Self {
-        Self { database, commands, is_transaction: false, watched: Vec::new(), protocol, notice_level: NoticeLevel::Messages }
+        Self { database, commands, is_transaction: false, watched: Vec::new(), protocol, notice_level: NoticeLevel::Messages, fence: None }
     }
 }
 

@@ -80,10 +80,10 @@ function checkBadge(check, s) {
   };
   return warnings[check.name] ? tag("warning", "warn") : check.name in warnings ? tag("info") : tag("passed", "good");
 }
+const heading = (name, scope) => Object.assign(make("th", name, scope === "col" ? "number" : ""), { scope });
 function showRoundTrips(matrix) {
   const names = [...new Set([...Object.keys(matrix), ...Object.values(matrix).flatMap(Object.keys)])].sort();
   const longest = Math.max(1, ...Object.values(matrix).flatMap(Object.values));
-  const header = (name, scope) => Object.assign(make("th", name, scope === "col" ? "number" : ""), { scope });
   const cell = n => {
     const e = make("td", ms(n), "number");
     if (n != null) e.style.background = `rgba(var(--heat), ${.04 + .3 * n / longest})`;
@@ -91,8 +91,8 @@ function showRoundTrips(matrix) {
   };
   fill("trips-note", !names.length && "None measured yet.");
   fill("trips", names.length && [
-    make("thead", make("tr", [make("td"), ...names.map(name => header(name, "col"))])),
-    make("tbody", names.map(from => make("tr", [header(from, "row"), ...names.map(to => cell(matrix[from]?.[to]))]))),
+    make("thead", make("tr", [make("td"), ...names.map(name => heading(name, "col"))])),
+    make("tbody", names.map(from => make("tr", [heading(from, "row"), ...names.map(to => cell(matrix[from]?.[to]))]))),
   ]);
 }
 

@@ -1,4 +1,4 @@
-// SVG drawings: line charts, and the map of regions.
+// Drawings: line charts, the map of regions, and where the namespaces are.
 function draw(name, attributes, ...children) {
   const e = document.createElementNS(at("map").namespaceURI, name);
   for (const pair of Object.entries(attributes)) e.setAttribute(...pair);
@@ -70,6 +70,7 @@ function linkBetween(all, a, b) {
 function showMap(all, status) {
   const trips = status.round_trips.round_trip_ms, names = ringOf([...new Set(all.map(d => d.region))], status.region, trips);
   const places = names.map((_, i) => placeOf(i, names.length)), shapes = [], labels = [];
+  const mapped = latest.placement?.namespaces.find(ns => ns.name === at("mapped").value);
   const label = (x, y, text, kind = "") => labels.push(draw("text", { x, y, class: kind }, text));
   names.forEach((a, i) => names.slice(0, i).forEach((b, j) => {
     const [x1, y1] = places[i], [x2, y2] = places[j], link = linkBetween(all, a, b), kind = link.level === "bad" ? "bad" : "";
@@ -81,11 +82,37 @@ function showMap(all, status) {
   }));
   names.forEach((name, i) => {
     const [x, y] = places[i], own = all.filter(d => d.region === name), heard = own.filter(d => d.report), top = i ? y + 28 : y - 36;
-    shapes.push(draw("circle", { cx: x, cy: y, r: 11, class: ["bad", "warn", "good"].find(level => own.some(d => levelOf(d) === level)) ?? "unknown" }));
-    if (i === 0) shapes.push(draw("circle", { cx: x, cy: y, r: 15, class: "here" }));
+    shapes.push(draw("circle", { cx: x, cy: y, r: 8, class: ["bad", "warn", "good"].find(level => own.some(d => levelOf(d) === level)) ?? "unknown" }));
+    if (i === 0) shapes.push(draw("circle", { cx: x, cy: y, r: 17, class: "here" }));
+    const share = 100 * (mapped?.regions.find(of => of.region === name)?.share ?? 0);
+    const arc = { cx: x, cy: y, r: 12.5, class: "share", pathLength: 100, "stroke-dasharray": `${share} 100`, transform: `rotate(-90 ${x} ${y})` };
+    if (share) shapes.push(draw("circle", arc, draw("title", {}, `${name} holds ${percent(share)} of ${mapped.name}`)));
     label(x, top, name.length > 17 ? name.slice(0, 8) + "…" + name.slice(-8) : name, "name");
     label(x, top + 15, heard.length ? rate(total(heard, d => d.report.brief.requests_per_second)) + " requests/s" : stateOf(own[0]), "soft");
   });
   at("map").setAttribute("viewBox", `0 0 ${2 * MAP.middle} ${Math.max(...places.map(([, y]) => y)) + 62}`);
   at("map").replaceChildren(...shapes, ...labels);
+}
+
+// Namespaces that are placed alike share a row.
+function showPlacement({ namespaces }) {
+  const select = at("mapped"), chosen = select.value || "data", rows = new Map();
+  if ([...select.options].map(option => option.value).join() !== namespaces.map(ns => ns.name).join()) {
+    fill("mapped", namespaces.map(ns => new Option(ns.name, ns.name, false, ns.name === chosen)));
+  }
+  for (const ns of namespaces) {
+    const key = JSON.stringify([ns.mode, ns.policy, ns.regions]);
+    if (!rows.has(key)) rows.set(key, { ...ns, names: [] });
+    rows.get(key).names.push(ns.name);
+  }
+  const cell = of => {
+    const e = make("td", [percent(100 * of.share), make("small", `${Math.round(of.first_read_ms)} / ${Math.round(of.majority_ms)}`)], "number");
+    e.style.background = `rgba(var(--heat), ${.25 * of.share})`;
+    return e;
+  };
+  const rowOf = ns => make("tr", [heading([ns.names.join(", "), make("small", `${ns.mode}, ${ns.policy}`)], "row"), ...ns.regions.map(cell)]);
+  fill("placement", [
+    make("thead", make("tr", [make("td", "Namespace"), ...namespaces[0].regions.map(of => heading(of.region, "col"))])),
+    make("tbody", [...rows.values()].map(rowOf)),
+  ]);
 }

@@ -59,6 +59,7 @@ function render() {
   showReplication(latest.replication);
   showStrong(latest.strong);
   showNamespaces(latest.usage?.namespaces ?? []);
+  if (latest.placement) showPlacement(latest.placement);
   if (latest.sites) showSites(latest.sites, sites, range);
   if (survey) showSurvey(survey, status, range);
 }
@@ -89,9 +90,9 @@ async function refresh() {
     return showBanner("error " + response.status, "bad", (await response.json()).detail);
   }
   refreshSurvey();
-  const reports = ["replication", "strong", "sites", "namespaces"].map(path => getOptional(path));
-  const [status, replication, strong, sites, usage] = await Promise.all([response.json(), ...reports]);
-  Object.assign(latest, { status, replication, strong, sites, usage });
+  const reports = ["replication", "strong", "sites", "namespaces", "placement"].map(path => getOptional(path));
+  const [status, replication, strong, sites, usage, placement] = await Promise.all([response.json(), ...reports]);
+  Object.assign(latest, { status, replication, strong, sites, usage, placement });
   isStale = false;
   updatedAt = new Date().toLocaleTimeString();
   at("seen").textContent = `Last update ${updatedAt}.`;
@@ -122,5 +123,6 @@ at("ranges").addEventListener("click", ({ target }) => {
   render();
 });
 at("site-filter").addEventListener("input", render);
+at("mapped").addEventListener("change", render);
 addEventListener("hashchange", showView);
 poll();

@@ -56,8 +56,6 @@ impl<'a> ScanThrottle<'a> {
 
 #[cfg(test)]
 mod tests {
-    use isochrone_ident::Region;
-
     use super::*;
 
     /// The time that ten steps of 2 ms take.

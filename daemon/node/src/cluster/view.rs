@@ -9,11 +9,12 @@ use isochrone_config::Mode as NamespaceMode;
 use isochrone_config::{ByteSize, ClusterSpec, NamespaceSpec, Retention};
 use isochrone_council::{ClusterFile, ClusterState, Hints, Member, choose};
 use isochrone_ident::{Epoch, Namespace, NodeId, Slot};
-use isochrone_placement::{Phase, Placement, Replicas, slot_of, strong_width};
+use isochrone_placement::{Placement, PolicyTables, Replicas, slot_of, strong_width};
 use isochrone_replica::{ClusterTag, Session};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::format::CACHE_DATABASES;
+use super::layout::{ReplicaLayout, TableLayouts, TableNamespaces};
 
 /// The cluster as of one council decision.
 #[derive(Debug, Clone)]
@@ -34,8 +35,10 @@ pub(crate) struct ClusterView {
     pub(crate) spec: Arc<ClusterSpec>,
     /// The Redis databases in the cluster file.
     pub(crate) redis_databases: Arc<[Arc<RedisDatabase>]>,
-    /// Where every key lives.
+    /// The default tables. It is another allocation whenever they or the tables of policies have changed.
     pub(crate) placement: Arc<Placement>,
+    /// The tables of the namespaces that have a policy (P8).
+    pub(crate) policies: Arc<PolicyTables>,
     /// What is missing before the cluster survives the loss of as many members as its size allows (C3).
     pub(crate) missing_redundancy: Option<MissingRedundancy>,
     /// The other members in this node's region.
@@ -43,7 +46,10 @@ pub(crate) struct ClusterView {
     /// The namespaces of the default Redis databases. They exist from the moment that `format` allows them.
     cache_databases: BTreeMap<Namespace, NamespaceSpec>,
     format: Arc<AtomicU32>,
+    /// The numbers of replicas that namespaces use of the default table.
     replica_counts: BTreeSet<usize>,
+    /// Whether any namespace has `write_lease`.
+    pub(crate) has_write_leases: bool,
     served_fingerprint: u64,
     members_fingerprint: u64,
     /// The number of members in each region.
@@ -83,10 +89,13 @@ pub(crate) struct KeyReplicas {
     pub(crate) joining: Vec<NodeId>,
 }
 
-/// Hashes the node's rank in each slot's replica list. The rank matters because a namespace with fewer replicas uses the first ones.
-fn served_fingerprint(placement: &Placement, me: NodeId) -> u64 {
-    let place = |slot| placement.eventual.read_set(slot).position(|node| node == me).map_or(u8::MAX, |place| place as u8);
-    xxh3_64(&Slot::all().map(place).collect::<Vec<u8>>())
+/// Hashes the node's rank in each slot's replica lists. The rank matters because a namespace with fewer replicas uses the first ones.
+fn served_fingerprint(state: &ClusterState, me: NodeId) -> u64 {
+    let mut places = Vec::new();
+    for class in state.eventual_classes() {
+        places.extend(Slot::all().map(|slot| class.read_set(slot).position(|node| node == me).map_or(u8::MAX, |place| place as u8)));
+    }
+    xxh3_64(&places)
 }
 
 /// A cluster of one or two tolerates no failure anyway.
@@ -142,7 +151,9 @@ pub(crate) fn parse_file(file: &ClusterFile, previous: &ClusterSpec) -> Arc<Clus
 impl ClusterView {
     /// The view of a council state, whose cluster file parses to `spec`.
     pub(crate) fn of(state: &ClusterState, spec: Arc<ClusterSpec>, me: NodeId, format: Arc<AtomicU32>) -> Self {
-        let replica_counts = spec.namespaces().map(|ns| usize::from(ns.replicas)).collect();
+        let replica_counts =
+            spec.namespaces().filter(|ns| state.policies.group_of(&ns.name).is_none()).map(|ns| usize::from(ns.replicas)).collect();
+        let has_write_leases = spec.namespaces().any(|ns| spec.replication(&ns.name).needs_write_lease);
         let removals = state.removed.values().map(|stores| stores.len() as u64).sum();
         let mut region_sizes = BTreeMap::new();
         state.members.values().for_each(|member| *region_sizes.entry(&member.region).or_default() += 1);
@@ -154,18 +165,20 @@ impl ClusterView {
             missing_redundancy: missing_redundancy(state),
             redis_databases: spec.redis_databases().into_iter().map(redis_database).collect(),
             empty_token: Session::default().with_removals(removals).encode(ClusterTag::of(&state.cluster)).into(),
-            served_fingerprint: served_fingerprint(&state.placement, me),
+            served_fingerprint: served_fingerprint(state, me),
             members_fingerprint: xxh3_64(&state.members.values().flat_map(|member| member.store.0.to_le_bytes()).collect::<Vec<u8>>()),
             region_sizes: region_sizes.into_values().collect(),
             cache_databases: spec.cache_databases().map(|database| (database.name.clone(), database)).collect(),
             format,
             replica_counts,
+            has_write_leases,
             applied: state.applied,
             members: state.members.clone(),
             removed: state.removed.keys().copied().filter(|node| !state.members.contains_key(node)).collect(),
             file: state.file.clone(),
             spec,
             placement: Arc::clone(&state.placement),
+            policies: Arc::clone(&state.policies),
             me,
         }
     }
@@ -193,6 +206,11 @@ impl ClusterView {
     /// Whether the namespace exists and is evictable.
     pub(crate) fn is_evictable(&self, ns: &Namespace) -> bool {
         self.namespace(ns).is_some_and(|spec| spec.keeping == Retention::Evictable)
+    }
+
+    /// Whether writes to the namespace need a lease (E15).
+    pub(crate) fn needs_write_lease(&self, ns: &Namespace) -> bool {
+        self.has_write_leases && self.spec.replication(ns).needs_write_lease
     }
 
     /// Whether the namespace exists and is strong.
@@ -233,31 +251,80 @@ impl ClusterView {
         self.region_sizes.iter().map(|size| per_region.min(*size)).sum()
     }
 
+    /// Where a namespace's keys are. Does not allocate (P4).
+    #[inline]
+    pub(crate) fn layout_of(&self, spec: &NamespaceSpec) -> ReplicaLayout<'_> {
+        match self.policies.group_of(&spec.name) {
+            Some(group) => ReplicaLayout { class: &group.class, count: usize::MAX },
+            None => ReplicaLayout { class: &self.placement.eventual, count: spec.replicas.into() },
+        }
+    }
+
+    /// The same by name. An unknown namespace counts as one with all replicas of the default table.
+    pub(crate) fn layout(&self, ns: &Namespace) -> ReplicaLayout<'_> {
+        self.namespace(ns).map_or(ReplicaLayout { class: &self.placement.eventual, count: usize::MAX }, |spec| self.layout_of(spec))
+    }
+
+    /// The distinct layouts of all namespaces.
+    pub(crate) fn layouts(&self) -> impl Iterator<Item = ReplicaLayout<'_>> {
+        let of_policies = self.policies.groups().iter().map(|group| ReplicaLayout { class: &group.class, count: usize::MAX });
+        self.default_layouts().chain(of_policies)
+    }
+
+    fn default_layouts(&self) -> impl Iterator<Item = ReplicaLayout<'_>> {
+        self.replica_counts.iter().map(|&count| ReplicaLayout { class: &self.placement.eventual, count })
+    }
+
+    /// The same, by table.
+    pub(crate) fn tables(&self) -> Vec<TableLayouts<'_>> {
+        let groups = self.policies.groups();
+        let mut others = Vec::from_iter(groups.iter().flat_map(|group| &group.namespaces).cloned());
+        others.sort_unstable();
+        let mut tables = vec![TableLayouts { namespaces: TableNamespaces::Except(others), layouts: self.default_layouts().collect() }];
+        tables.extend(groups.iter().map(|group| TableLayouts {
+            namespaces: TableNamespaces::Only(group.namespaces.iter().cloned().collect()),
+            layouts: vec![ReplicaLayout { class: &group.class, count: usize::MAX }],
+        }));
+        tables
+    }
+
+    /// The distinct pairs of an eventual namespace's layout in `earlier` and here. A namespace with a policy starts on its own table, so one
+    /// that is new here is left out.
+    pub(crate) fn layout_changes<'a>(&'a self, earlier: &'a Self) -> Vec<(ReplicaLayout<'a>, ReplicaLayout<'a>)> {
+        let mut changes = Vec::new();
+        let mut seen = BTreeSet::new();
+        for spec in self.namespaces().filter(|spec| spec.mode == NamespaceMode::Eventual) {
+            let Some(before) = self.earlier_layout(earlier, spec) else { continue };
+            if seen.insert((before.id(), self.layout_of(spec).id())) {
+                changes.push((before, self.layout_of(spec)));
+            }
+        }
+        changes
+    }
+
+    /// A namespace's layout in `earlier`. `None` if it has started on a table of its own since.
+    pub(crate) fn earlier_layout<'a>(&self, earlier: &'a Self, spec: &NamespaceSpec) -> Option<ReplicaLayout<'a>> {
+        match earlier.namespace(&spec.name) {
+            Some(before) => Some(earlier.layout_of(before)),
+            None => self.policies.group_of(&spec.name).is_none().then(|| earlier.layout_of(spec)),
+        }
+    }
+
     /// The replicas of a namespace's keys in a slot.
     pub(crate) fn replicas(&self, ns: &Namespace, slot: Slot) -> KeyReplicas {
-        let count = self.namespace(ns).map_or(usize::MAX, |spec| usize::from(spec.replicas));
-        let class = &self.placement.eventual;
-        let read: Vec<NodeId> = class.read_set(slot).take(count).collect();
-        let joining = match class.write_sets(slot) {
-            (_, Some(next)) => next.take(count).filter(|n| !read.contains(n)).collect(),
-            (_, None) => Vec::new(),
-        };
-        KeyReplicas { read, joining }
+        let layout = self.layout(ns);
+        KeyReplicas { read: layout.readers(slot).collect(), joining: layout.joiners(slot).collect() }
     }
 
     /// The replica sets in which a quorum write needs a majority: one set, or two while the slot moves.
     pub(crate) fn write_sets(&self, ns: &Namespace, slot: Slot) -> Vec<Vec<NodeId>> {
-        let count = self.namespace(ns).map_or(usize::MAX, |spec| usize::from(spec.replicas));
-        let (current, next) = self.placement.eventual.write_sets(slot);
-        let next = next.map(|next| next.take(count).collect());
-        std::iter::once(current.take(count).collect()).chain(next).collect()
+        let layout = self.layout(ns);
+        std::iter::once(layout.readers(slot).collect()).chain(layout.next(slot).map(Iterator::collect)).collect()
     }
 
     /// Whether `node` needs the writes to `ns` in `slot`, because it is a replica or is becoming one.
     pub(crate) fn needs_writes(&self, node: NodeId, ns: &Namespace, slot: Slot) -> bool {
-        let count = self.namespace(ns).map_or(usize::MAX, |spec| usize::from(spec.replicas));
-        let (current, next) = self.placement.eventual.write_sets(slot);
-        current.take(count).any(|n| n == node) || next.is_some_and(|next| next.take(count).any(|n| n == node))
+        self.layout(ns).holders(slot).any(|holder| holder == node)
     }
 
     /// Whether the replication stream to `node` carries the writes to `ns` in `slot`.
@@ -270,20 +337,17 @@ impl ClusterView {
 
     /// The nodes that [receive](Self::receives_writes) the writes to `ns` in `slot`. A node may appear twice.
     pub(crate) fn write_receivers(&self, ns: &Namespace, slot: Slot) -> impl Iterator<Item = NodeId> + '_ {
-        let count = self.namespace(ns).map_or(usize::MAX, |spec| usize::from(spec.replicas));
-        let class = &self.placement.eventual;
-        std::iter::once(class.current()).chain(class.next()).flat_map(move |table| table.replicas(slot).take(count))
+        self.layout(ns).receivers(slot)
     }
 
     /// Whether `node` has complete data for `ns` in `slot`: it is a replica, and not one that is still joining.
     pub(crate) fn is_full(&self, node: NodeId, ns: &Namespace, slot: Slot) -> bool {
-        let count = self.namespace(ns).map_or(usize::MAX, |spec| usize::from(spec.replicas));
-        self.placement.eventual.read_set(slot).take(count).any(|n| n == node)
+        self.layout(ns).readers(slot).any(|reader| reader == node)
     }
 
     /// Whether this node serves reads of the namespace in `slot` from its own store. Does not allocate (P4).
     pub(crate) fn reads_here(&self, spec: &NamespaceSpec, slot: Slot) -> bool {
-        self.placement.eventual.read_set(slot).take(usize::from(spec.replicas)).any(|n| n == self.me)
+        self.layout_of(spec).readers(slot).any(|reader| reader == self.me)
     }
 
     /// A fingerprint of the data for which this node serves reads. It changes when that set changes.
@@ -296,44 +360,22 @@ impl ClusterView {
         slot_of(ns, key)
     }
 
-    /// The distinct replica counts of all namespaces.
-    pub(crate) fn replica_counts(&self) -> impl Iterator<Item = usize> + '_ {
-        self.replica_counts.iter().copied()
-    }
-
-    /// The nodes that need a slot's writes in namespaces with `count` replicas.
-    pub(crate) fn holders(&self, slot: Slot, count: usize) -> impl Iterator<Item = NodeId> + '_ {
-        let (current, next) = self.placement.eventual.write_sets(slot);
-        current.take(count).chain(next.into_iter().flat_map(move |next| next.take(count)))
-    }
-
     /// The moving slots that this node must fetch.
     pub(crate) fn slots_to_fetch(&self) -> Vec<Slot> {
         self.placement.eventual.moving_slots().filter(|&slot| self.joiners(slot).contains(&self.me)).collect()
     }
 
-    /// The nodes that become replicas of a moving slot in at least one namespace. A namespace with fewer replicas than the table has
-    /// columns uses the first ones, so a node can also become a replica by moving up in rank.
+    /// The nodes that become replicas of a moving slot in at least one namespace.
     pub(crate) fn joiners(&self, slot: Slot) -> Vec<NodeId> {
-        let class = &self.placement.eventual;
-        let (Phase::Joint { .. }, (current, Some(next))) = (class.phase(slot), class.write_sets(slot)) else { return Vec::new() };
-        let mut joiners = Vec::new();
-        for &count in &self.replica_counts {
-            joiners.extend(next.take(count).filter(|n| !current.take(count).any(|c| c == *n)));
-        }
+        let mut joiners = Vec::from_iter(self.layouts().flat_map(|layout| layout.joiners(slot)));
         joiners.sort_unstable();
         joiners.dedup();
         joiners
     }
 
-    /// The other members from which a slot can be fetched: those that hold it for every namespace. If none of them remains, those that hold
-    /// part of it.
-    pub(crate) fn sources(&self, slot: Slot) -> Vec<NodeId> {
-        let fewest = self.replica_counts.iter().copied().min().unwrap_or(1);
-        let left =
-            |count| self.placement.eventual.read_set(slot).take(count).filter(|n| *n != self.me && self.members.contains_key(n)).collect();
-        let whole: Vec<NodeId> = left(fewest);
-        if whole.is_empty() { left(usize::MAX) } else { whole }
+    /// The other members from which a table's part of a slot can be fetched.
+    pub(crate) fn sources(&self, table: &TableLayouts<'_>, slot: Slot) -> Vec<NodeId> {
+        table.sources(slot, |node| *node != self.me && self.members.contains_key(node))
     }
 }
 

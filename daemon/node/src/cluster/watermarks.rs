@@ -9,25 +9,36 @@ use std::time::Duration;
 
 use isochrone_gossip::Call;
 use isochrone_ident::Hlc;
+use isochrone_ident::Namespace;
 use isochrone_ident::NodeId;
 use isochrone_ident::WallMicros;
 use isochrone_ident::lock;
-use isochrone_replica::Horizon;
+use isochrone_replica::{Horizon, Position, copy_age_ms};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::cluster::local::LocalNode;
+use crate::cluster::view::ClusterView;
 use crate::options::Mutation;
-use crate::wire::{self, WatermarkRequest};
+use crate::wire::{self, PartialWatermarks, WatermarkRequest};
 
 /// The shortest interval between two requests for a member's heartbeats, and the timeout of one.
 const REQUEST_EVERY: Duration = Duration::from_secs(2);
+
+/// A member lags once its watermark is this old.
+const LAG_MIN_MICROS: u64 = 1_000_000;
+/// The most members that [`PartialWatermarks`] lists.
+const LAGGING_MAX: usize = 64;
 
 /// The watermarks that the members have reported in their heartbeats.
 pub(crate) struct MemberWatermarks {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) horizon: Mutex<Horizon>,
     pub(crate) heard_from_all: AtomicU64,
+    /// The same, if a member counts as heard for as long as it held no write lease (E15).
+    pub(crate) heard_from_lease_holders: AtomicU64,
+    /// For each member whose write lease has expired, the latest time at which it certainly held none.
+    pub(crate) expired_leases: Mutex<BTreeMap<NodeId, Hlc>>,
     pub(crate) stable_through: AtomicU64,
     pub(crate) highest_stable: AtomicU64,
     /// The settled time (R2).
@@ -47,15 +58,54 @@ pub(crate) struct MemberWatermarks {
 }
 
 impl MemberWatermarks {
-    /// An upper bound on the staleness of a read from this node's store, in milliseconds. Lock-free, because every read calls it.
-    pub(crate) fn age_ms(&self) -> Option<u64> {
-        self.age_ms_at(self.local.now())
+    /// An upper bound on the staleness of a read of the namespace from this node's store, in milliseconds. Lock-free, because every read
+    /// calls it.
+    pub(crate) fn age_ms(&self, view: &ClusterView, ns: &Namespace) -> Option<u64> {
+        self.age_ms_at(view, ns, self.local.now())
     }
 
     /// Like `age_ms`, with a wall time that the caller has just read.
-    pub(crate) fn age_ms_at(&self, now: WallMicros) -> Option<u64> {
-        let oldest = self.current_through();
-        (oldest > Hlc::ZERO).then(|| now.0.saturating_sub(oldest.wall().0).div_ceil(1000))
+    pub(crate) fn age_ms_at(&self, view: &ClusterView, ns: &Namespace, now: WallMicros) -> Option<u64> {
+        copy_age_ms(if view.needs_write_lease(ns) { self.leased_through() } else { self.current_through() }, now)
+    }
+
+    /// Like [`Self::current_through`], for a namespace with write leases (E15).
+    pub(crate) fn leased_through(&self) -> Hlc {
+        Hlc(self.heard_from_lease_holders.load(Ordering::Acquire)).min(Hlc(self.verified_through.load(Ordering::Acquire)))
+    }
+
+    /// Records that `member` held no write lease at the time `at`.
+    pub(crate) fn record_expired_lease(&self, member: NodeId, at: Hlc) {
+        self.with_horizon(|_| {
+            let mut expired = lock(&self.expired_leases);
+            let known = expired.entry(member).or_default();
+            *known = at.max(*known);
+        });
+    }
+
+    /// The watermarks of each member, if some lag so far that the minimum says little. The caller sets the position.
+    pub(crate) fn partial(&self) -> Option<PartialWatermarks> {
+        let recent = Hlc::at(WallMicros(self.local.now().0.saturating_sub(LAG_MIN_MICROS)));
+        if self.complete_through() >= recent {
+            return None;
+        }
+        let leased = self.leased_through();
+        let view = self.local.view.load();
+        let horizon = lock(&self.horizon);
+        if !horizon.members().eq(view.members.keys().copied()) {
+            return None;
+        }
+        let verified = Hlc(self.verified_through.load(Ordering::Acquire));
+        let heard = horizon.members().map(|member| (member, horizon.heard(member).sent_through.min(verified)));
+        let (lagging, current): (Vec<_>, Vec<_>) = heard.partition(|(_, through)| *through < recent);
+        let others = current.into_iter().map(|(_, through)| through).min()?;
+        (lagging.len() <= LAGGING_MAX).then(|| PartialWatermarks {
+            position: Position(0),
+            view: view.fingerprint(),
+            lagging,
+            others,
+            leased,
+        })
     }
 
     /// The time up to which this node's store has every write that any member accepted, for the keys that it replicates.
@@ -73,6 +123,7 @@ impl MemberWatermarks {
         let mut horizon = lock(&self.horizon);
         change(&mut horizon);
         self.heard_from_all.store(horizon.heard_from_all().0, Ordering::Release);
+        self.heard_from_lease_holders.store(self.heard_from_lease_holders(&horizon).0, Ordering::Release);
         let stable = horizon.stable_through().0;
         self.highest_stable.fetch_max(stable, Ordering::AcqRel);
         self.stable_through.store(stable, Ordering::Release);
@@ -81,6 +132,16 @@ impl MemberWatermarks {
         self.delivered.fetch_max(own, Ordering::AcqRel);
         drop(horizon);
         self.heard.send_replace(());
+    }
+
+    fn heard_from_lease_holders(&self, horizon: &Horizon) -> Hlc {
+        let mut expired = lock(&self.expired_leases);
+        expired.retain(|member, _| horizon.is_member(*member));
+        if expired.is_empty() {
+            return horizon.heard_from_all();
+        }
+        let heard = |member| horizon.heard(member).sent_through.max(expired.get(&member).copied().unwrap_or_default());
+        horizon.members().map(heard).min().unwrap_or_default()
     }
 
     /// Asks a member to open its replication stream, if it may be closed. Its watermark would otherwise take seconds to arrive (E14).

@@ -9,25 +9,21 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use isochrone_command::{Level, Refusal, Source};
 use isochrone_config::{NamespaceSpec, Retention};
-use isochrone_gossip::{Call, PeerBytes, Traffic};
-use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, Region, Slot};
+use isochrone_ident::{Hlc, Key, Kind, Namespace, Region, Slot};
 use isochrone_replica::{Record, Session};
 use tokio::time::Instant;
 
-use super::copies::CopiedKey;
+use super::copies::{CopiedKey, CopyNeeds, FetchResult};
 use crate::cluster::sessions::not_caught_up;
 use crate::cluster::view::ClusterView;
 use crate::eventual::read::ReadPath;
 use crate::options::Mutation;
-use crate::wire::error::ExchangeError;
 use crate::wire::{self, CopyRequest, ReadRequest, ReadResponse};
 
 /// How long a lagging replica waits to catch up before it queries other replicas, or responds to a peer with what it has.
-const CATCH_UP_WAIT: Duration = Duration::from_millis(50);
+pub(super) const CATCH_UP_WAIT: Duration = Duration::from_millis(50);
 
 /// A key to look up, its slot, and the requirements on the result.
 pub(crate) struct KeyLookup<'a> {
@@ -37,6 +33,8 @@ pub(crate) struct KeyLookup<'a> {
     pub(crate) kind: Kind,
     pub(crate) key: &'a Key,
     pub(crate) session: &'a Session,
+    /// Whether the session is a client's token. Any daemon may have pruned that, even to nothing (E9).
+    pub(crate) has_token: bool,
     pub(crate) deadline: Instant,
 }
 
@@ -66,6 +64,10 @@ impl KeyLookup<'_> {
         CopiedKey { ns: self.ns, kind: self.kind, key: self.key.as_bytes() }
     }
 
+    pub(crate) const fn needs(&self) -> CopyNeeds<'_> {
+        CopyNeeds { spec: self.spec, session: self.session, has_token: self.has_token }
+    }
+
     /// The namespace's `max_staleness`, in milliseconds.
     fn age_ms_max(&self) -> Option<u64> {
         self.spec.max_staleness.map(isochrone_config::Span::as_millis)
@@ -86,20 +88,41 @@ impl ReadPath {
             }
             return self.find_here(view, wanted).await;
         }
-        if let Some(copied) = self.fresh_copy(wanted.spec, wanted.ns, wanted.kind, wanted.key.as_bytes(), wanted.session) {
+        if let Some(copied) = self.fresh_copy(&wanted.name(), wanted.needs()) {
             return Ok(self.found_here(copied.record, copied.age_ms));
         }
         self.want_copies(view, wanted.ns, wanted.slot);
+        match self.fetch_shared(view, wanted).await? {
+            Ok(response) => {
+                if response.region != self.local.me.region {
+                    self.local.lookups.count_remote_read(wanted.ns);
+                }
+                Ok(self.merge_with_own_write(None, response))
+            }
+            Err(detail) => self.without_replica(wanted, detail),
+        }
+    }
+
+    /// Fetches the state of a key that this node does not replicate, and merges its own undelivered write.
+    pub(super) async fn fetch(&self, view: &ClusterView, wanted: &KeyLookup<'_>) -> Result<FetchResult, Refusal> {
         loop {
             let own = self.undelivered_record(wanted)?;
             match self.query_replicas(view, wanted, true).await {
                 // It was delivered during the request, so the replica may have either not received it yet or already dropped its tombstone.
                 Ok(response) if response.record.is_none() && own.as_ref().is_some_and(|own| self.is_leftover(wanted, own)) => {}
-
-                Ok(response) => return Ok(self.merge_with_own_write(own, response)),
-                Err(detail) => return self.without_replica(wanted, detail.to_string()),
+                Ok(response) => return Ok(Ok(ReadResponse { record: join(own, response.record), ..response })),
+                Err(detail) => return Ok(Err(detail.to_string())),
             }
         }
+    }
+
+    /// Whether a failed read counts as a miss: the key may be evicted at any time, and none of its replicas is reachable. The client then
+    /// goes to its database. A change must not build on such a miss.
+    pub(crate) fn counts_as_miss(&self, view: &ClusterView, spec: &NamespaceSpec, slot: Slot, refusal: &Refusal) -> bool {
+        matches!(refusal, Refusal::NoReplica { .. } | Refusal::SessionNotCaughtUp { .. })
+            && spec.keeping == Retention::Evictable
+            && !view.spec.cache_settings(&spec.name).evicts_only_expiring
+            && !view.replicas(&spec.name, slot).read.into_iter().any(|replica| self.local.is_reachable(replica))
     }
 
     /// Waits for a restarted daemon to catch up (C3). It may learn meanwhile that the slot has moved away.
@@ -151,9 +174,9 @@ impl ReadPath {
     async fn find_here(&self, view: &ClusterView, wanted: &KeyLookup<'_>) -> Result<FoundState, Refusal> {
         self.complete(wanted.spec, wanted.kind, wanted.key, false).await;
         let lack = self.sessions.lacks(wanted.session);
-        let is_fresh = wanted.is_fresh_enough(self.watermarks.age_ms());
+        let is_fresh = wanted.is_fresh_enough(self.age_ms(wanted));
         if lack.is_none() && is_fresh {
-            return Ok(self.found_here(self.own_record(wanted)?, self.watermarks.age_ms()));
+            return Ok(self.found_here(self.own_record(wanted)?, self.age_ms(wanted)));
         }
         let elsewhere = async {
             if is_fresh {
@@ -177,7 +200,7 @@ impl ReadPath {
             },
             response = &mut elsewhere => match response {
                 Ok(response) => Ok(self.merge_with_own_write(self.record_to_merge(wanted)?, response)),
-                Err(detail) if !is_fresh => Err(self.too_stale(wanted, self.watermarks.age_ms(), &detail.to_string())),
+                Err(detail) if !is_fresh => Err(self.too_stale(wanted, self.age_ms(wanted), &detail.to_string())),
                 Err(detail) => match here.await {
                     Ok(()) => self.find_caught_up(wanted).await,
                     Err(lack) => Err(self.sessions.behind(&lack, &detail.to_string())),
@@ -199,7 +222,7 @@ impl ReadPath {
     async fn find_caught_up(&self, wanted: &KeyLookup<'_>) -> Result<FoundState, Refusal> {
         let view = self.local.view.load_full();
         if view.reads_here(wanted.spec, wanted.slot) {
-            return Ok(self.found_here(self.own_record(wanted)?, self.watermarks.age_ms()));
+            return Ok(self.found_here(self.own_record(wanted)?, self.age_ms(wanted)));
         }
         match Box::pin(self.query_replicas(&view, wanted, false)).await {
             Ok(response) => Ok(self.merge_with_own_write(self.record_to_merge(wanted)?, response)),
@@ -213,7 +236,11 @@ impl ReadPath {
         Refusal::TooStale { age_ms: age_ms.unwrap_or(u64::MAX), max_ms: wanted.age_ms_max().unwrap_or(u64::MAX) }
     }
 
-    fn found_here(&self, record: Option<Record>, age_ms: Option<u64>) -> FoundState {
+    fn age_ms(&self, wanted: &KeyLookup<'_>) -> Option<u64> {
+        self.watermarks.age_ms(&self.local.view.load(), wanted.ns)
+    }
+
+    pub(super) fn found_here(&self, record: Option<Record>, age_ms: Option<u64>) -> FoundState {
         FoundState { record, age_ms, region: self.local.me.region.clone(), source: Source::Hit, level: Level::Local }
     }
 
@@ -234,121 +261,6 @@ impl ReadPath {
             source: Source::ForwardedMiss,
             level: Level::Local,
         }
-    }
-
-    /// Queries the key's other replicas. If `copies` is set, keeps their responses as read copies.
-    async fn query_replicas(&self, view: &ClusterView, wanted: &KeyLookup<'_>, copies: bool) -> Result<ReadResponse, ExchangeError> {
-        let replicas = view.replicas(wanted.ns, wanted.slot).read;
-        let deadline = wanted.deadline.min(Instant::now() + self.local.options.read_deadline);
-        let deadline = if wanted.session.is_empty() { deadline } else { deadline.min(Instant::now() + self.local.options.session_wait) };
-        if copies && let Some(wait) = self.timeout_with_copy(wanted, &replicas) {
-            let result = self.hedged_read(&replicas, wanted, copies, deadline.min(Instant::now() + wait)).await;
-            // If the copy was invalidated meanwhile, the replicas get the rest of the time.
-            let has_copy =
-                self.timeout_with_copy(wanted, &replicas).is_some() || self.local.options.has_planted_bug(Mutation::RelyOnLostCopy);
-            if result.is_ok() || has_copy || Instant::now() >= deadline {
-                return result;
-            }
-        }
-        self.hedged_read(&replicas, wanted, copies, deadline).await
-    }
-
-    /// Queries the nearest replica, and hedges to the next one if it is slow or fails. Returns the first acceptable response (M8).
-    async fn hedged_read(
-        &self,
-        replicas: &[NodeId],
-        wanted: &KeyLookup<'_>,
-        copies: bool,
-        deadline: Instant,
-    ) -> Result<ReadResponse, ExchangeError> {
-        let ranked: Vec<NodeId> = self.local.mesh.rank(replicas).into_iter().filter(|&n| n != self.local.id()).collect();
-        let mut waiting = FuturesUnordered::new();
-        let mut failures = Vec::new();
-        let mut next = ranked.iter();
-        loop {
-            let wait = match next.next() {
-                Some(&node) => {
-                    waiting.push(self.query_and_cache(node, wanted, copies, deadline));
-                    self.local.mesh.hedge_after(node)
-                }
-                None => deadline.saturating_duration_since(Instant::now()),
-            };
-            match self.first_response(&mut waiting, wait, &mut failures).await {
-                Some(response) if wanted.is_fresh_enough(response.age_ms) => return Ok(response),
-                Some(response) => failures.push(format!("the replica in {} is too far behind", response.region)),
-                None if waiting.is_empty() && next.len() == 0 => return Err(ExchangeError::NoResponse(failures)),
-                None if Instant::now() >= deadline => return Err(ExchangeError::Deadline),
-                None => {}
-            }
-        }
-    }
-
-    /// Waits for the next response. Returns `None` on a timeout or a failed request.
-    async fn first_response<F>(&self, waiting: &mut FuturesUnordered<F>, wait: Duration, failures: &mut Vec<String>) -> Option<ReadResponse>
-    where
-        F: Future<Output = Result<ReadResponse, ExchangeError>>,
-    {
-        match tokio::time::timeout(wait, waiting.next()).await {
-            Ok(Some(Ok(response))) => Some(response),
-            Ok(Some(Err(failure))) => {
-                failures.push(failure.to_string());
-                None
-            }
-            Ok(None) | Err(_) => None,
-        }
-    }
-
-    /// Queries one replica. If `copies` is set, keeps its response as a read copy.
-    async fn query_and_cache(
-        &self,
-        node: NodeId,
-        wanted: &KeyLookup<'_>,
-        copies: bool,
-        deadline: Instant,
-    ) -> Result<ReadResponse, ExchangeError> {
-        let copy_request = if copies { self.copy_request(node, &wanted.name()) } else { None };
-        let response = self.read_from_replica(node, wanted.request(copy_request), deadline).await?;
-        self.store_copy(wanted, node, &response);
-        Ok(response)
-    }
-
-    /// Sends a read request to one replica.
-    pub(crate) async fn read_from_replica(&self, node: NodeId, body: Bytes, deadline: Instant) -> Result<ReadResponse, ExchangeError> {
-        let asked = Instant::now();
-        let budget = deadline.saturating_duration_since(asked);
-        let call = Call { service: wire::READ, class: Traffic::Foreground, deadline: budget, body, retries: false };
-        let bytes = self.local.call_for_states(node, call).await.map_err(|e| e.at(node))?;
-        let mut response: ReadResponse = wire::read(&bytes)?;
-        let spent_ms = u64::try_from(asked.elapsed().as_millis()).unwrap_or(u64::MAX);
-        response.age_ms = response.age_ms.map(|age| age.saturating_add(spent_ms));
-        Ok(response)
-    }
-
-    /// Serves a peer's read once this node has every write that the session has seen.
-    pub(crate) async fn serve_read(&self, from: NodeId, body: &PeerBytes, deadline: Instant) -> Result<Bytes, ExchangeError> {
-        let request: ReadRequest = wire::read(body)?;
-        self.local.home.delay_read(deadline).await;
-        self.sessions.catch_up(&request.session, deadline).await.map_err(ExchangeError::Behind)?;
-        let slot = ClusterView::slot(&request.ns, request.key.as_bytes());
-        if let Some(version) = request.copy.and_then(|copy_request| copy_request.announced) {
-            self.await_announced(slot, &request, version, deadline.min(Instant::now() + CATCH_UP_WAIT)).await;
-        }
-        let view = self.local.view.load_full();
-        if let Some(spec) = view.namespace(&request.ns).filter(|spec| view.reads_here(spec, slot)) {
-            self.complete(spec, request.kind, &request.key, from != self.local.id() && !view.neighbours.contains(&from)).await;
-        }
-        // The order matters (E10): read the watermark, then the view, then the ticket, then the state.
-        let (watermark, view) = (self.watermarks.current_through(), self.local.view.load_full());
-        if !view.replicas(&request.ns, slot).read.contains(&self.local.id()) {
-            return Err(ExchangeError::NotReplica);
-        }
-        let ticket = request
-            .copy
-            .and_then(|copy_request| self.copies.ticket(from, copy_request.opening, slot, watermark, view.served_fingerprint()));
-        let record = self.store.get(slot, &request.ns, request.kind, request.key.as_bytes())?;
-        // If the served slots have changed, the record may be about to be swept from the store.
-        let ticket = ticket.filter(|_| self.local.view.load().served_fingerprint() == view.served_fingerprint());
-        Ok(wire::encode(&ReadResponse { record, age_ms: self.watermarks.age_ms(), region: self.local.me.region.clone(), ticket }))
     }
 }
 

@@ -11,6 +11,7 @@ use isochrone_store::internal::ReplicaStore;
 use super::merge::RecordToDrop;
 use super::pull::RecordName;
 use super::slot_fetcher::{SlotCursor, SlotFetcher};
+use crate::cluster::layout::TableNamespaces;
 use crate::options::Mutation;
 use crate::wire::SlotPage;
 use crate::wire::error::ExchangeError;
@@ -50,6 +51,7 @@ impl SlotFetcher {
     /// node may derive its next dot from it (E3). An evictable record gives way to the source's, because the key may have begun again (C2).
     pub(super) fn find_leftovers(
         &self,
+        namespaces: &TableNamespaces,
         after: &SlotCursor,
         page: &SlotPage,
         stable: Hlc,
@@ -60,6 +62,9 @@ impl SlotFetcher {
         let skew_ms = self.local.options.clock.ahead_ms_max;
         let view = self.local.view.load();
         self.visit_local_records(after, page, |Entry { ns, kind, key, record }| {
+            if !namespaces.contains(ns) {
+                return;
+            }
             // A new member with a slow clock may have written below the stable time.
             if record.version.node == self.local.id()
                 && record.version.hlc > self.watermarks.delivered_through()

@@ -218,7 +218,7 @@ impl ReadPath {
                 break;
             }
         }
-        Ok(ListResponse { entries, next, age_ms: self.watermarks.age_ms(), gone })
+        Ok(ListResponse { entries, next, age_ms: self.watermarks.age_ms(&view, &request.ns), gone })
     }
 
     /// A listed value as a read would return it. Only an object can have lost a part to a flush (R5), or have survived an eviction (C2).

@@ -12,6 +12,7 @@ use super::cache::uses::SlotUses;
 use super::count::CountRequest;
 use super::repair::messages::{CompareRequest, CompareResponse};
 use super::write::IdempotencyRecord;
+use super::write_leases::{LeaseRequest, LeaseResponse};
 use crate::wire::*;
 
 #[test]
@@ -35,5 +36,8 @@ fn m3_messages_keep_their_bytes() {
         .message::<CacheProgress>("progress", [])
         .check("revalidation");
     MessagePins::default().message::<CacheRequest>("request", []).message::<SlotUses>("uses", []).check("evictable");
+    MessagePins::default().message::<HedgeResponse>("response", []).check("hedge");
+    MessagePins::default().message::<LeaseRequest>("request", []).message::<LeaseResponse>("response", []).check("write-lease");
+    MessagePins::default().message::<crate::cluster::layout::TableNamespaces>("namespaces", []).check("fetch-table");
     MessagePins::default().exchange::<CountRequest, Option<u64>>("count", Call(COUNT.0)).check("count");
 }

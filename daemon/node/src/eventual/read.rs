@@ -18,7 +18,7 @@ use crate::cluster::local::LocalNode;
 use crate::cluster::sessions::SessionTokens;
 use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
-use crate::eventual::copies::ReadCopies;
+use crate::eventual::copies::{CopiedKey, CopyNeeds, ReadCopies};
 use crate::eventual::log::OperationLog;
 use crate::eventual::merge::StateExchange;
 
@@ -58,6 +58,7 @@ impl ReadPath {
             return FastRead::Ask;
         }
         let slot = ClusterView::slot(ns, key);
+        let has_token = session.is_some();
         let Ok(session) = self.sessions.session_of(session) else { return FastRead::Ask };
         let respond = |record, age_ms, session, now| {
             let read = self.fast_read_of(ns, record, age_ms, session, now);
@@ -67,11 +68,13 @@ impl ReadPath {
             read
         };
         if !view.reads_here(spec, slot) {
-            let copied = self.fresh_copy(spec, ns, Kind::Value, key, &session);
+            let name = CopiedKey { ns, kind: Kind::Value, key };
+            let needs = CopyNeeds { spec, session: &session, has_token };
+            let copied = self.fresh_copy(&name, needs).or_else(|| self.own_write(&name, needs));
             return copied.map_or(FastRead::Ask, |copied| respond(copied.record, copied.age_ms, session, self.local.now()));
         }
         let now = self.local.now();
-        let age_ms = self.watermarks.age_ms_at(now);
+        let age_ms = self.watermarks.age_ms_at(&view, ns, now);
         let is_fresh = spec.max_staleness.is_none_or(|max| age_ms.is_some_and(|age| age <= max.as_millis()));
         if !is_fresh || self.sessions.lacks(&session).is_some() || !self.local.home.is_serving() {
             return FastRead::Ask;
@@ -99,9 +102,10 @@ impl ReadPath {
             kind: Kind::Value,
             key: &command.key,
             session: &session,
+            has_token: command.session.is_some(),
             deadline: command.deadline,
         };
-        let found = self.find_at(command.level, view, &wanted).await?;
+        let found = self.find_for_client(command.level, view, &wanted).await?;
         let slot = wanted.slot;
         let receipt = self.receipt(&found, session);
         let object = self.object(&command.ns, found.record, self.local.now());
@@ -109,6 +113,20 @@ impl ReadPath {
             self.operations.uses.record(view, spec, slot, command.key.as_bytes());
         }
         Ok(Served { object, receipt, source: found.source })
+    }
+
+    /// Like [`Self::find_at`], for a client that only reads.
+    async fn find_for_client(&self, level: Level, view: &ClusterView, wanted: &KeyLookup<'_>) -> Result<FoundState, Refusal> {
+        if level == Level::Quorum || view.reads_here(wanted.spec, wanted.slot) {
+            return self.find_at(level, view, wanted).await;
+        }
+        if let Some(own) = self.own_write(&wanted.name(), wanted.needs()) {
+            return Ok(self.found_here(own.record, own.age_ms));
+        }
+        match self.find(view, wanted).await {
+            Err(refusal) if self.counts_as_miss(view, wanted.spec, wanted.slot, &refusal) => Ok(self.found_here(None, None)),
+            found => found,
+        }
     }
 
     /// Looks up a key's state at `level`.
@@ -142,8 +160,9 @@ impl ReadPath {
         let session = self.sessions.session_of(command.session.as_ref().map(SessionToken::as_str))?;
         let slot = ClusterView::slot(&command.ns, command.key.as_bytes());
         let (ns, kind, key) = (&command.ns, command.kind, &command.key);
-        let wanted = KeyLookup { spec, slot, ns, kind, key, session: &session, deadline: command.deadline };
-        let found = self.find_at(command.level, &view, &wanted).await?;
+        let wanted =
+            KeyLookup { spec, slot, ns, kind, key, session: &session, has_token: command.session.is_some(), deadline: command.deadline };
+        let found = self.find_for_client(command.level, &view, &wanted).await?;
         let receipt = self.receipt(&found, session);
         let expires_at = found.record.as_ref().and_then(Record::expires_at);
         let datum = self.visible_datum(found.record.as_ref());

@@ -9,6 +9,8 @@
 //! The new replica still runs anti-entropy with other old replicas before the slot counts as filled. A write at level `quorum` was
 //! acknowledged once a majority of the old replicas had it. Only a node that has read such a majority is sure to have all those writes.
 //! That ensures that a majority of the new replicas has them as soon as the move completes.
+//!
+//! Each table has its own replicas (P8), so a slot is fetched in parts: one for the namespaces of each table.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -18,10 +20,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use isochrone_council::{Command, Role, SlotClass};
-use isochrone_gossip::{Call, PeerBytes, Traffic};
+use isochrone_gossip::{Call, PeerBytes, ServiceId, Traffic};
 use isochrone_ident::{Epoch, Key, Kind, Namespace, NodeId, Slot, lock};
 use isochrone_store::Store;
 
+use crate::cluster::layout::{ReplicaLayout, TableLayouts, TableNamespaces};
 use crate::cluster::local::LocalNode;
 use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
@@ -60,8 +63,15 @@ pub(crate) struct SlotFetcher {
 pub(crate) struct FetchedSlots {
     epoch: Epoch,
     slots: BTreeSet<Slot>,
+    /// The progress in the slots that are not filled yet, for the namespaces of each table.
+    parts: BTreeMap<TableNamespaces, PartProgress>,
+}
+
+#[derive(Default)]
+struct PartProgress {
     /// The slots that are fully fetched but not yet compared with other replicas, each with its source.
     fetched: BTreeMap<Slot, NodeId>,
+    done: BTreeSet<Slot>,
 }
 
 impl FetchedSlots {
@@ -70,6 +80,41 @@ impl FetchedSlots {
             *self = Self { epoch, ..Self::default() };
         }
         self
+    }
+
+    fn part(&mut self, namespaces: &TableNamespaces) -> &mut PartProgress {
+        self.parts.entry(namespaces.clone()).or_default()
+    }
+}
+
+/// One move, as a view of the cluster has it. A new cluster file may regroup namespaces meanwhile, but it changes no key's replicas.
+struct Move<'a> {
+    context: &'a SlotFetcher,
+    view: &'a ClusterView,
+    tables: Vec<TableLayouts<'a>>,
+}
+
+impl Move<'_> {
+    /// Records that a table's part of `slots` is complete. A slot is filled once all of its parts are.
+    fn complete_part(&self, table: &TableLayouts<'_>, slots: impl IntoIterator<Item = Slot>) {
+        let mut filled = lock(&self.context.filled);
+        let filled = filled.at(self.view.epoch());
+        let slots = Vec::from_iter(slots);
+        let part = filled.part(&table.namespaces);
+        for slot in &slots {
+            part.fetched.remove(slot);
+            part.done.insert(*slot);
+        }
+        self.record_filled(filled, &slots);
+    }
+
+    fn record_filled(&self, filled: &mut FetchedSlots, slots: &[Slot]) {
+        let done = Vec::from_iter(self.tables.iter().map(|table| filled.parts.get(&table.namespaces).map(|part| &part.done)));
+        let is_done = |slot: &Slot| {
+            let mut parts = self.tables.iter().zip(&done);
+            parts.all(|(table, done)| done.is_some_and(|done| done.contains(slot)) || !table.is_joining(self.context.local.id(), *slot))
+        };
+        filled.slots.extend(slots.iter().copied().filter(is_done));
     }
 }
 
@@ -91,9 +136,9 @@ pub(crate) async fn fetch_gained_slots(context: Arc<SlotFetcher>) {
             }
             continue;
         }
-        let batches = batches(&context, todo);
-        let outcomes =
-            futures_util::stream::iter(batches).map(|batch| fetch_batch(&context, epoch, batch)).buffer_unordered(CONCURRENT_FETCHES);
+        let moving = Move { context: &context, view: &view, tables: view.tables() };
+        let batches = Vec::from_iter(batches(&moving, &todo).into_iter().map(|batch| fetch_batch(&moving, batch)));
+        let outcomes = futures_util::stream::iter(batches).buffer_unordered(CONCURRENT_FETCHES);
         let failure = outcomes.fold(None, async |failure: Option<ExchangeError>, outcome| outcome.err().or(failure)).await;
         if let Some(reason) = failure {
             tracing::info!(%epoch, %reason, "cannot fetch some moving slots yet; retrying");
@@ -102,40 +147,56 @@ pub(crate) async fn fetch_gained_slots(context: Arc<SlotFetcher>) {
     }
 }
 
-/// Slots that can be fetched from the same replicas.
+/// Slots of one table that can be fetched from the same replicas.
 struct FetchBatch {
+    /// An index into [`Move::tables`].
+    table: usize,
     sources: Vec<NodeId>,
     slots: VecDeque<Slot>,
 }
 
-fn batches(context: &SlotFetcher, todo: Vec<Slot>) -> Vec<FetchBatch> {
-    let view = context.local.view.load_full();
-    let mut by_sources: BTreeMap<Vec<NodeId>, Vec<Slot>> = BTreeMap::new();
-    let has_remote_strings = view.namespaces().any(|spec| is_announced(&context.local, &view, &spec.name));
-    for slot in todo {
-        let mut sources = context.local.mesh.rank(&view.sources(slot));
-        if has_remote_strings && let (_, Some(next)) = view.placement.eventual.write_sets(slot) {
+fn batches(moving: &Move<'_>, todo: &[Slot]) -> Vec<FetchBatch> {
+    let Move { context, view, tables } = moving;
+    let mut filled = lock(&context.filled);
+    let filled = filled.at(view.epoch());
+    // Namespaces may have been regrouped since their parts were fetched.
+    moving.record_filled(filled, todo);
+    let mut parts = Vec::new();
+    for (index, table) in tables.iter().enumerate() {
+        let done = &filled.part(&table.namespaces).done;
+        parts.extend(
+            todo.iter().filter(|slot| table.is_joining(context.local.id(), **slot) && !done.contains(slot)).map(|slot| (index, *slot)),
+        );
+    }
+    let mut by_sources: BTreeMap<(usize, Vec<NodeId>), Vec<Slot>> = BTreeMap::new();
+    let has_remote_strings = view.namespaces().any(|spec| is_announced(&context.local, view, &spec.name));
+    for (table, slot) in parts {
+        let mut sources = context.local.mesh.rank(&view.sources(&tables[table], slot));
+        if has_remote_strings && let Some(next) = tables[table].layouts.last().and_then(|widest| widest.next(slot)) {
             // The replica that leaves may be the only one with the bytes of a string (C8).
-            sources.sort_by_key(|source| !context.local.is_reachable(*source) || { next }.any(|replica| replica == *source));
+            sources.sort_by_key(|source| !context.local.is_reachable(*source) || next.clone().any(|replica| replica == *source));
             // It refuses until it has learned of the move, so it gets several attempts.
             if let Some(&first) = sources.first() {
                 sources.splice(..0, [first; FIRST_SOURCE_RETRIES]);
             }
         }
-        by_sources.entry(sources).or_default().push(slot);
+        by_sources.entry((table, sources)).or_default().push(slot);
     }
-    let split = |(sources, slots): (Vec<NodeId>, Vec<Slot>)| {
-        let batch = |slots: &[Slot]| FetchBatch { sources: sources.clone(), slots: slots.iter().copied().collect() };
+    let split = |((table, sources), slots): ((usize, Vec<NodeId>), Vec<Slot>)| {
+        let batch = |slots: &[Slot]| FetchBatch { table, sources: sources.clone(), slots: slots.iter().copied().collect() };
         slots.chunks(SLOTS_PER_FETCH).map(batch).collect::<Vec<FetchBatch>>()
     };
     by_sources.into_iter().flat_map(split).collect()
 }
 
 /// Fetches slots from the nearest replica that responds. Slots that one source has completed are not requested from the next.
-async fn fetch_batch(context: &SlotFetcher, epoch: Epoch, mut batch: FetchBatch) -> Result<(), ExchangeError> {
+async fn fetch_batch(moving: &Move<'_>, mut batch: FetchBatch) -> Result<(), ExchangeError> {
+    let context = moving.context;
+    let epoch = moving.view.epoch();
+    let table = &moving.tables[batch.table];
     let mut failure = ExchangeError::Unavailable("the slots have no remaining replica");
-    for (source, slots) in fetched_before(context, epoch, &mut batch.slots) {
-        compare_with_majority(context, source, epoch, &slots).await?;
+    for (source, slots) in fetched_before(context, epoch, &table.namespaces, &mut batch.slots) {
+        compare_with_majority(moving, table, source, &slots).await?;
     }
     if batch.slots.is_empty() {
         return Ok(());
@@ -143,7 +204,7 @@ async fn fetch_batch(context: &SlotFetcher, epoch: Epoch, mut batch: FetchBatch)
     if batch.sources.is_empty() {
         let slots: Vec<u16> = batch.slots.iter().map(|slot| slot.number()).collect();
         tracing::warn!(?slots, "no other replica of these slots remains; continuing with the local data");
-        lock(&context.filled).at(epoch).slots.extend(batch.slots);
+        moving.complete_part(table, batch.slots);
         return Ok(());
     }
     let mut previous = None;
@@ -156,10 +217,10 @@ async fn fetch_batch(context: &SlotFetcher, epoch: Epoch, mut batch: FetchBatch)
             tokio::time::sleep(PAUSE).await;
         }
         let all: Vec<Slot> = batch.slots.iter().copied().collect();
-        let outcome = fetch_from(context, source, epoch, &mut batch.slots).await;
+        let outcome = fetch_from(context, source, epoch, &table.namespaces, &mut batch.slots).await;
         let full = &all[..all.len() - batch.slots.len()];
-        lock(&context.filled).at(epoch).fetched.extend(full.iter().map(|&slot| (slot, source)));
-        compare_with_majority(context, source, epoch, full).await?;
+        lock(&context.filled).at(epoch).part(&table.namespaces).fetched.extend(full.iter().map(|&slot| (slot, source)));
+        compare_with_majority(moving, table, source, full).await?;
         match outcome {
             Ok(()) => return Ok(()),
             Err(reason) => failure = reason.at(source),
@@ -169,9 +230,14 @@ async fn fetch_batch(context: &SlotFetcher, epoch: Epoch, mut batch: FetchBatch)
 }
 
 /// Removes the slots that an earlier attempt fetched from `slots`, and returns them grouped by source.
-fn fetched_before(context: &SlotFetcher, epoch: Epoch, slots: &mut VecDeque<Slot>) -> BTreeMap<NodeId, Vec<Slot>> {
+fn fetched_before(
+    context: &SlotFetcher,
+    epoch: Epoch,
+    namespaces: &TableNamespaces,
+    slots: &mut VecDeque<Slot>,
+) -> BTreeMap<NodeId, Vec<Slot>> {
     let mut filled = lock(&context.filled);
-    let fetched = &filled.at(epoch).fetched;
+    let fetched = &filled.at(epoch).part(namespaces).fetched;
     let mut by_source: BTreeMap<NodeId, Vec<Slot>> = BTreeMap::new();
     slots.retain(|slot| match fetched.get(slot) {
         Some(&source) => {
@@ -184,11 +250,12 @@ fn fetched_before(context: &SlotFetcher, epoch: Epoch, slots: &mut VecDeque<Slot
 }
 
 /// Compares slots fetched from `source` with other replicas until a majority of the old replicas has been read. Then marks them as filled.
-async fn compare_with_majority(context: &SlotFetcher, source: NodeId, epoch: Epoch, slots: &[Slot]) -> Result<(), ExchangeError> {
+async fn compare_with_majority(moving: &Move<'_>, table: &TableLayouts<'_>, source: NodeId, slots: &[Slot]) -> Result<(), ExchangeError> {
+    let context = moving.context;
     let view = context.local.view.load_full();
     let mut by_peer: BTreeMap<NodeId, Vec<Slot>> = BTreeMap::new();
     for &slot in slots {
-        for peer in majority_peers(context, &view, source, slot) {
+        for peer in majority_peers(context, &view, table, source, slot) {
             by_peer.entry(peer).or_default().push(slot);
         }
     }
@@ -198,21 +265,16 @@ async fn compare_with_majority(context: &SlotFetcher, source: NodeId, epoch: Epo
     }
     // A crash after the move must not bring the leftovers back.
     context.store.sync().await?;
-    let mut filled = lock(&context.filled);
-    let filled = filled.at(epoch);
-    for slot in slots {
-        filled.fetched.remove(slot);
-        filled.slots.insert(*slot);
-    }
+    moving.complete_part(table, slots.iter().copied());
     Ok(())
 }
 
 /// The old replicas that form a majority together with `source`. Considers only current members, and prefers connected ones, then the
 /// nearest.
-fn majority_peers(context: &SlotFetcher, view: &ClusterView, source: NodeId, slot: Slot) -> BTreeSet<NodeId> {
+fn majority_peers(context: &SlotFetcher, view: &ClusterView, table: &TableLayouts<'_>, source: NodeId, slot: Slot) -> BTreeSet<NodeId> {
     let mut others = BTreeSet::new();
-    for count in view.replica_counts() {
-        let old: Vec<NodeId> = view.placement.eventual.read_set(slot).take(count).collect();
+    for layout in &table.layouts {
+        let old: Vec<NodeId> = layout.readers(slot).collect();
         if old.contains(&context.local.id()) {
             continue;
         }
@@ -225,18 +287,24 @@ fn majority_peers(context: &SlotFetcher, view: &ClusterView, source: NodeId, slo
 }
 
 /// Fetches pages from one source until `slots` is empty. Completed slots are removed from `slots`.
-async fn fetch_from(context: &SlotFetcher, source: NodeId, epoch: Epoch, slots: &mut VecDeque<Slot>) -> Result<(), ExchangeError> {
+async fn fetch_from(
+    context: &SlotFetcher,
+    source: NodeId,
+    epoch: Epoch,
+    namespaces: &TableNamespaces,
+    slots: &mut VecDeque<Slot>,
+) -> Result<(), ExchangeError> {
     context.states.fetch_uses(source, slots.make_contiguous()).await?;
     let mut after: SlotCursor = None;
     while !slots.is_empty() {
         let _hold = context.watermarks.hold_tombstones();
         let stable = context.watermarks.highest_stable();
         let request = FetchRequest { slots: slots.iter().copied().collect(), after: after.clone(), epoch };
-        let mut response = fetch(context, source, request).await?;
+        let mut response = fetch(context, source, request, namespaces).await?;
         // The source may be a new member, which has yet to learn the stable time.
         response.stable_through = response.stable_through.max(stable);
         let bytes: usize = response.pages.iter().flat_map(|p| &p.entries).map(|e| e.record.bytes() + e.key.as_bytes().len()).sum();
-        after = commit_pages(context, source, slots, after, response).await?;
+        after = commit_pages(context, source, namespaces, slots, after, response).await?;
         metrics::counter!("isochrone_node_fill_bytes_total").increment(bytes as u64);
         let pace = bytes as f64 * CONCURRENT_FETCHES as f64 / context.local.options.move_bytes_per_second.max(1) as f64;
         tokio::time::sleep(Duration::from_secs_f64(pace.min(5.0))).await;
@@ -248,6 +316,7 @@ async fn fetch_from(context: &SlotFetcher, source: NodeId, epoch: Epoch, slots: 
 async fn commit_pages(
     context: &SlotFetcher,
     source: NodeId,
+    namespaces: &TableNamespaces,
     slots: &mut VecDeque<Slot>,
     after: SlotCursor,
     response: FetchResponse,
@@ -262,7 +331,7 @@ async fn commit_pages(
         if slots.get(full) != Some(&page.slot) {
             return Err(ExchangeError::Protocol("the response has a slot's page out of order"));
         }
-        context.find_leftovers(&place, &page, response.stable_through, &mut leftovers)?;
+        context.find_leftovers(namespaces, &place, &page, response.stable_through, &mut leftovers)?;
         entries.extend(page.entries);
         place = page.next;
         if place.is_some() {
@@ -279,22 +348,40 @@ async fn commit_pages(
     Ok(place)
 }
 
-async fn fetch(context: &SlotFetcher, source: NodeId, request: FetchRequest) -> Result<FetchResponse, ExchangeError> {
-    let body = wire::encode(&request);
-    let call = Call { service: wire::FETCH, class: Traffic::Bulk, deadline: context.local.options.read_deadline, body, retries: true };
+async fn fetch(
+    context: &SlotFetcher,
+    source: NodeId,
+    request: FetchRequest,
+    namespaces: &TableNamespaces,
+) -> Result<FetchResponse, ExchangeError> {
+    let (service, body) = if *namespaces == TableNamespaces::ALL {
+        (wire::FETCH, wire::encode(&request))
+    } else {
+        (wire::FETCH_TABLE, wire::encode(&(request, namespaces)))
+    };
+    let call = Call { service, class: Traffic::Bulk, deadline: context.local.options.read_deadline, body, retries: true };
     let bytes = context.local.call_for_states(source, call).await?;
     wire::read(&bytes)
 }
 
 impl SlotFetcher {
     /// Serves a fetch from a new replica.
-    pub(crate) fn serve_fetch(&self, body: &PeerBytes) -> Result<Bytes, ExchangeError> {
-        let request: FetchRequest = wire::read(body)?;
+    pub(crate) fn serve_fetch(&self, service: ServiceId, body: &PeerBytes) -> Result<Bytes, ExchangeError> {
+        let (request, namespaces): (FetchRequest, _) =
+            if service == wire::FETCH { (wire::read(body)?, TableNamespaces::ALL) } else { wire::read(body)? };
         let view = self.local.view.load();
         if view.epoch() != request.epoch || !view.placement.eventual.is_moving() {
             return Err(ExchangeError::OtherPlacement { here: view.epoch(), asked: request.epoch });
         }
-        if request.slots.iter().any(|&slot| !view.placement.eventual.read_set(slot).any(|n| n == self.local.id())) {
+        let layout = match &namespaces {
+            TableNamespaces::Except(_) => ReplicaLayout { class: &view.placement.eventual, count: usize::MAX },
+            TableNamespaces::Only(own) => {
+                // One that is unknown here may have been removed, or may be too new to have a key here.
+                let Some(known) = own.iter().find_map(|ns| view.namespace(ns)) else { return Err(ExchangeError::NotReplica) };
+                view.layout_of(known)
+            }
+        };
+        if request.slots.iter().any(|&slot| !layout.readers(slot).any(|reader| reader == self.local.id())) {
             return Err(ExchangeError::NotReplica);
         }
         // Read before the scan, so that the scan contains every stable write or one that supersedes it.
@@ -308,7 +395,7 @@ impl SlotFetcher {
                 _ => self.store.scan_slot(slot, after.as_ref(), left)?,
             };
             left = left.saturating_sub(page.entries.iter().map(|e| e.record.bytes() + e.key.as_bytes().len()).sum());
-            page.entries.retain(|entry| !view.is_removed(&entry.ns));
+            page.entries.retain(|entry| !view.is_removed(&entry.ns) && namespaces.contains(&entry.ns));
             let is_partial = page.next.is_some();
             pages.push(SlotPage { slot, entries: page.entries, next: page.next });
             if is_partial || left == 0 {

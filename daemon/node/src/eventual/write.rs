@@ -26,6 +26,7 @@ use crate::eventual::log::OperationLog;
 use crate::eventual::merge::StateExchange;
 use crate::eventual::read::ReadPath;
 use crate::eventual::retries::RetriedWrites;
+use crate::eventual::write_leases::WriteLeases;
 use crate::options::Mutation;
 
 /// Commits clients' writes of eventual keys to the store and the operation log.
@@ -36,6 +37,7 @@ pub(crate) struct WritePath {
     pub(crate) operations: Arc<OperationLog>,
     pub(crate) states: Arc<StateExchange>,
     pub(crate) reads: Arc<ReadPath>,
+    pub(crate) leases: Arc<WriteLeases>,
     pub(crate) actors: OwnActors,
     pub(crate) retries: RetriedWrites,
     pub(crate) store: Store,
@@ -81,23 +83,27 @@ impl WritePath {
         let taken = self.commit_locally(&view, command).await?;
         let Some(spec) = view.namespace(&ns) else { return Err(Refusal::NoSuchNamespace(ns)) };
         let slot = ClusterView::slot(&ns, key.as_bytes());
-        let wanted = KeyLookup { spec, slot, ns: &ns, kind: Kind::Value, key: &key, session: &taken.session, deadline };
+        let wanted = KeyLookup { spec, slot, ns: &ns, kind: Kind::Value, key: &key, session: &taken.session, has_token: true, deadline };
         self.confirm(&view, &wanted, taken.logged).await?;
         Ok(self.written(taken, level))
     }
 
     async fn commit_locally(self: &Arc<Self>, view: &ClusterView, command: WriteCommand) -> Result<AcceptedWrite, Refusal> {
         let session = self.sessions.session_of(command.session.as_ref().map(isochrone_command::SessionToken::as_str))?;
+        self.leases.await_first(view, &command.ns).await;
         let evictable = self.check_write(view, &command.ns, &command.key, command.level)?;
         self.follow_session(&session)?;
         let (fingerprint, deadline) = (command.fingerprint, self.write_deadline(command.deadline));
         let (level, ns, key) = (command.level, command.ns.clone(), command.key.clone());
         let (mut set, version) = self.write_set(command, evictable, &session)?;
+        if let Some(Placed { slot, write: Write::Merge(record), .. }) = set.entries.first() {
+            self.reads.expect_own_write(view, &ns, *slot, &key, record);
+        }
         // A quorum write waits on its log position, which an in-memory commit does not get immediately.
         if evictable && level != Level::Quorum {
             match self.store.commit_in_memory(set, || self.commit_callback(version)) {
                 Ok(()) => {
-                    self.reads.copies.written_here(&CopiedKey { ns: &ns, kind: Kind::Value, key: key.as_bytes() });
+                    self.reads.copies.stored_here(&CopiedKey { ns: &ns, kind: Kind::Value, key: key.as_bytes() }, version);
                     return Ok(AcceptedWrite { version, is_repeat: false, logged: None, session });
                 }
                 Err(declined) => set = declined,
@@ -168,15 +174,15 @@ impl WritePath {
     pub(crate) fn check_write(&self, view: &ClusterView, ns: &Namespace, key: &Key, level: Level) -> Result<bool, Refusal> {
         let Some(spec) = view.namespace(ns) else { return Err(Refusal::NoSuchNamespace(ns.clone())) };
         super::read::check_level(spec, level)?;
-        self.check_writable(view, self.local.now())?;
+        self.check_writable(view, ns, self.local.now())?;
         if level == Level::Quorum {
             self.reads.check_majority(view, ns, ClusterView::slot(ns, key.as_bytes()))?;
         }
         Ok(spec.keeping == isochrone_config::Retention::Evictable)
     }
 
-    /// Checks that this daemon accepts eventual writes at all.
-    pub(crate) fn check_writable(&self, view: &ClusterView, now: isochrone_ident::WallMicros) -> Result<(), Refusal> {
+    /// Checks that this daemon accepts writes to an eventual namespace.
+    pub(crate) fn check_writable(&self, view: &ClusterView, ns: &Namespace, now: isochrone_ident::WallMicros) -> Result<(), Refusal> {
         if *self.local.stop.borrow() {
             return Err(Refusal::NotReady { detail: "it is stopping".into() });
         }
@@ -186,6 +192,7 @@ impl WritePath {
         if self.local.is_leaving() || self.local.is_removed.load(Ordering::Acquire) {
             return Err(Refusal::NotReady { detail: crate::cluster::local::LEAVING_REASON.into() });
         }
+        self.leases.check(view, ns, now)?;
         self.local.check_stamps(now).inspect_err(crate::cluster::clock::count_refusal)?;
         if self.store.log_bytes() >= self.local.options.log_bytes_max {
             metrics::counter!("isochrone_node_refused_total", "reason" => "log").increment(1);

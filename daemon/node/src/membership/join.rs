@@ -10,7 +10,7 @@ use isochrone_config::{ClusterSpec, Retention};
 use isochrone_council::{Command, JoinError, Observations, ProposeError, Refusal};
 use isochrone_gossip::{Call, Liveness, Mesh, Traffic as Class};
 use isochrone_ident::{Hlc, Namespace, NodeId, Slot, lock};
-use isochrone_placement::RoundTrips;
+use isochrone_placement::{Demand, RoundTrips};
 use isochrone_store::internal::{CachePolicy, ReplicaStore};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -18,6 +18,7 @@ use rand::{RngExt, SeedableRng};
 use super::start_over::StartOver;
 use crate::cluster::format::LATENCY_TABLES;
 use crate::cluster::peers::measured_round_trips;
+use crate::cluster::traffic::RegionTraffic;
 use crate::cluster::view::ClusterView;
 use crate::eventual::sender;
 use crate::membership::ClusterMembership;
@@ -36,6 +37,7 @@ pub(crate) struct MeshObservations {
     pub(crate) me: NodeId,
     /// The cluster format that may be written.
     pub(crate) format: Arc<AtomicU32>,
+    pub(crate) traffic: RegionTraffic,
 }
 
 impl Observations for MeshObservations {
@@ -47,6 +49,10 @@ impl Observations for MeshObservations {
         self.format.load(Ordering::Acquire) >= LATENCY_TABLES
     }
 
+    fn demand(&self, ns: &Namespace) -> Option<Demand> {
+        lock(&self.traffic.followed().demands).get(ns).cloned()
+    }
+
     fn has_sparse_mesh(&self) -> bool {
         self.mesh.is_sparse()
     }
@@ -55,10 +61,13 @@ impl Observations for MeshObservations {
         node == self.me || self.mesh.peers().get(node).is_some_and(|p| matches!(p.liveness, Liveness::Alive | Liveness::Suspect))
     }
 
-    /// Only durable namespaces count. Evictable data may be lost, so no member is kept just to preserve it.
+    /// Only durable namespaces on the default table count. Evictable data may be lost, so no member is kept just to preserve it.
     fn replica_counts(&self, file: &str) -> BTreeSet<usize> {
         let Ok(spec) = ClusterSpec::parse_without_origins(file, "the active cluster file") else { return BTreeSet::from([1, usize::MAX]) };
-        spec.namespaces().filter(|ns| ns.keeping == Retention::Durable).map(|ns| usize::from(ns.replicas)).collect()
+        spec.namespaces()
+            .filter(|ns| ns.keeping == Retention::Durable && spec.placement(&ns.name).is_none())
+            .map(|ns| usize::from(ns.replicas))
+            .collect()
     }
 }
 
@@ -252,6 +261,7 @@ pub(crate) async fn adopt(context: &ClusterMembership, admission: &PeerAdmission
     // Publish the view first. A stream that starts in between then selects records by the new view, whichever pass it is in.
     context.local.view.store(Arc::clone(&new));
     context.eraser.forget_unlisted(&new);
+    context.local.traffic.followed().adopt(&new.policies);
     if state.is_founded() {
         context.store.set_cache_policies(cache_policies(&new.spec));
     }
@@ -283,16 +293,17 @@ fn cache_policies(spec: &ClusterSpec) -> Vec<(Namespace, CachePolicy)> {
     declared.chain(spec.cache_databases().map(|database| policy(&database.name))).collect()
 }
 
-/// Returns the nodes that need some slot's writes under the new view but did not under the old one. It checks every replica count, because
+/// Returns the nodes that need some slot's writes under the new view but did not under the old one. It checks every layout, because
 /// a node that moves up in a slot's ranking starts to need the writes of namespaces with fewer replicas.
 fn nodes_gaining_slots(old: &ClusterView, new: &ClusterView) -> BTreeSet<NodeId> {
     if old.phase_number() == new.phase_number() && Arc::ptr_eq(&old.placement, &new.placement) {
         return BTreeSet::new();
     }
+    let changes = new.layout_changes(old);
     let mut gained = BTreeSet::new();
     for slot in Slot::all() {
-        for count in new.replica_counts() {
-            gained.extend(new.holders(slot, count).filter(|node| !old.holders(slot, count).any(|n| n == *node)));
+        for (before, after) in &changes {
+            gained.extend(after.holders(slot).filter(|node| !before.holders(slot).any(|holder| holder == *node)));
         }
     }
     gained

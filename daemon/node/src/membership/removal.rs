@@ -148,10 +148,7 @@ impl ClusterMembership {
         let view = self.local.view.load();
         let is_left = |n: &NodeId| *n != node && view.members.contains_key(n);
         for ns in view.namespaces().filter(|ns| ns.mode == isochrone_config::Mode::Eventual && ns.keeping == Retention::Durable) {
-            let count = usize::from(ns.replicas);
-            let is_alone = |slot: &Slot| {
-                view.is_full(node, &ns.name, *slot) && !view.placement.eventual.read_set(*slot).take(count).any(|n| is_left(&n))
-            };
+            let is_alone = |slot: &Slot| view.is_full(node, &ns.name, *slot) && !view.layout_of(ns).readers(*slot).any(|n| is_left(&n));
             let alone = Slot::all().filter(is_alone).count();
             if alone > 0 {
                 return Err(OperatorRefusal::Conflict(format!(
@@ -184,6 +181,12 @@ pub(super) async fn move_out(
         let stays = |voter: &&NodeId| **voter != node && (**voter == mesh.me().identity.node || mesh.is_connected(**voter));
         let is_needed = voters.contains(&node) && voters.iter().filter(stays).count() * 2 <= voters.len();
         return Ok(is_needed.then_some(DepartureProgress::Removing));
+    }
+    let staying = council.next_tables(&state).without(&(&state.moved_away() | &[node].into())).candidates;
+    if let Some(group) = state.policies.groups().iter().find(|group| !staying.is_empty() && !group.policy.has_candidate(&staying)) {
+        let namespace = group.namespaces.first().map_or("", |ns| ns.as_str());
+        let reason = format!("node {node} is the last daemon in the `regions` of namespace {namespace}: change that setting first");
+        return Err(OperatorRefusal::Conflict(reason));
     }
     if slots_moving(&state) == 0 {
         match council.move_away(node, deadline).await {

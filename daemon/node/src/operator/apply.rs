@@ -4,14 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isochrone_command::admin::{Applied, ApplyRequest, OperatorRefusal};
-use isochrone_config::{Change, ClusterSpec, Scope};
-use isochrone_council::{ClusterFile, Command, Member, ProposeError, Refusal};
-use isochrone_ident::Namespace;
+use isochrone_config::{Change, ClusterSpec, Mode, NamespaceSpec, REPLICAS_MAX, Scope};
+use isochrone_council::{ClusterState, Command, Member, ProposeError, Refusal};
+use isochrone_ident::{Namespace, SLOTS};
+use isochrone_placement::{PolicyAssignments, SlotTable};
 use serde_json::Value;
 
 use super::AdminService;
 use super::origins::check_origins_with;
+use crate::cluster::format::LATENCY_TABLES;
 use crate::cluster::local::{LocalNode, PreparedFile};
+use crate::cluster::policies::{FilePlacement, policy_of};
 use crate::membership::hooks::OriginHook;
 use crate::membership::removal::operator_refusal;
 
@@ -24,7 +27,9 @@ const ATTEMPTS_MAX: usize = 8;
 struct ValidatedFile {
     /// The text as the council stores it.
     text: Arc<str>,
-    width: u8,
+    placement: FilePlacement,
+    /// Whether it has policies, or the current file has.
+    has_policies: bool,
     current_revision: u64,
     changes: Vec<Change>,
     /// Whether it differs at all. `changes` leaves out `[acme]`, `[audit]` and `[[jwt_token]]`.
@@ -45,19 +50,16 @@ impl AdminService {
     pub(crate) async fn apply_file(&self, request: ApplyRequest) -> Result<Applied, OperatorRefusal> {
         let (text, mut attempts) = (Arc::<str>::from(request.text), 1);
         loop {
-            let file = self.validate_file(Arc::clone(&text), request.expected_revision).await?;
+            let mut file = self.validate_file(Arc::clone(&text), request.expected_revision).await?;
             let plan = self.plan_of_file(&file.changes)?;
             self.check_members(&file).await?;
+            let moves = self.describe_moves(&file.placement).await;
+            file.lines.extend(moves);
             if !file.is_changed || request.dry_run {
                 return Ok(self.confirm_file(file, request.dry_run, plan).await);
             }
             // The checks above are valid only for the revision that they ran against.
-            let command = Command::ApplyFile {
-                text: file.text.as_ref().to_owned(),
-                expected_revision: Some(file.current_revision),
-                width: file.width,
-            };
-            match self.local.council.propose(command, self.local.options.propose_deadline).await {
+            match self.propose_file(&file).await {
                 Ok(_) => return Ok(self.confirm_file(file, false, plan).await),
                 Err(ProposeError::Refused(Refusal::RevisionConflict { actual, .. }))
                     if request.expected_revision.is_none() && attempts < ATTEMPTS_MAX =>
@@ -68,6 +70,32 @@ impl AdminService {
                 Err(error) => return Err(operator_refusal(error)),
             }
         }
+    }
+
+    async fn propose_file(&self, file: &ValidatedFile) -> Result<isochrone_council::Applied, ProposeError> {
+        let council = &self.local.council;
+        let text = file.text.as_ref().to_owned();
+        let width = file.placement.width;
+        let deadline = self.local.options.propose_deadline;
+        if file.has_policies {
+            return council
+                .apply_file_with_policies(text, file.current_revision, width, file.placement.assignments.clone(), deadline)
+                .await;
+        }
+        council.propose(Command::ApplyFile { text, expected_revision: Some(file.current_revision), width }, deadline).await
+    }
+
+    /// A line for each namespace whose new policy moves keys (P5).
+    async fn describe_moves(&self, placement: &FilePlacement) -> Vec<String> {
+        let names = Vec::from_iter(placement.moves.iter().map(|(name, ..)| name.clone()));
+        let members = if names.is_empty() { Vec::new() } else { self.poll_use(&names).await };
+        let describe = |(index, (name, old, new)): (usize, &(Namespace, SlotTable, SlotTable))| {
+            let held_bytes = members.iter().flatten().map(|(_, uses)| uses[index].held_bytes).fold(0, u64::saturating_add);
+            let plan = isochrone_placement::plan(old, new, |_| (0, 0));
+            let mib = held_bytes as f64 / (1 << 20) as f64 * plan.moved.slots as f64 / (old.depth().max(1) * usize::from(SLOTS)) as f64;
+            format!("~ namespace {name}: {} of its {} replicas of slots move, about {mib:.1} MiB", plan.moved.slots, plan.total.slots)
+        };
+        placement.moves.iter().enumerate().map(describe).collect()
     }
 
     async fn check_members(&self, file: &ValidatedFile) -> Result<(), OperatorRefusal> {
@@ -101,7 +129,7 @@ impl AdminService {
         let validate = move || {
             // The work continues if the client disconnects.
             let _turn = turn;
-            validate(text, &current, &state.file, &local, hook.as_deref())
+            validate(text, &current, &state, &local, hook.as_deref())
         };
         self.local.run_blocking(validate).await
     }
@@ -115,7 +143,7 @@ pub(super) fn name(member: &Member) -> String {
 fn validate(
     text: Arc<str>,
     current: &ClusterSpec,
-    current_file: &ClusterFile,
+    state: &ClusterState,
     local: &LocalNode,
     hook: Option<&dyn OriginHook>,
 ) -> Result<ValidatedFile, OperatorRefusal> {
@@ -125,18 +153,24 @@ fn validate(
         return Err(OperatorRefusal::Invalid(format!("the file is for another cluster; this one is `{}`", local.cluster)));
     }
     let warnings = check_origins_with(&spec, hook).map_err(OperatorRefusal::Invalid)?;
-    let changes = isochrone_config::diff(current, &spec);
+    let mut changes = isochrone_config::diff(current, &spec);
     let refused: Vec<String> = changes.iter().filter_map(|change| rejection_reason(change, &spec)).collect();
     if !refused.is_empty() {
         return Err(OperatorRefusal::Conflict(refused.join("; ")));
     }
+    let placement = place(state, local, current, &spec)?;
+    changes.retain(|change| !matches!(change, Change::WidthChanged { .. }));
+    if placement.width != state.file.width {
+        changes.push(Change::WidthChanged { from: state.file.width, to: placement.width });
+    }
     let service_changes = current.service_changes(&spec);
     let is_changed = !changes.is_empty() || !service_changes.is_empty();
     let lines = [
-        Change::describe(&changes, current, &spec),
+        describe_changes(&changes, current, &spec),
         service_changes,
         default_database_notes(current, &spec),
         ineffective_token_notes(&spec, local.options.asks_for_tokens),
+        spec.notes(),
         warnings,
     ]
     .concat();
@@ -144,16 +178,49 @@ fn validate(
     let released = current.removed_namespaces().difference(spec.removed_namespaces()).cloned().collect();
     Ok(ValidatedFile {
         required_level: spec.required_level(&stored),
-        current_level: current.required_level(&current_file.text).map_or(0, |(level, _)| level),
+        current_level: current.required_level(&state.file.text).map_or(0, |(level, _)| level),
         text: stored,
-        width: spec.replica_width(),
-        current_revision: current_file.revision,
+        has_policies: !placement.assignments.policies.is_empty() || !state.policies.groups().is_empty(),
+        placement,
+        current_revision: state.file.revision,
         changes,
         is_changed,
         lines,
         needs_erasure_support,
         released,
     })
+}
+
+/// A new namespace with a policy is described by that, instead of its number of replicas.
+fn describe_changes(changes: &[Change], current: &ClusterSpec, next: &ClusterSpec) -> Vec<String> {
+    let mut lines = Change::describe(changes, current, next);
+    for (line, change) in lines.iter_mut().zip(changes) {
+        if let Change::NamespaceAdded(spec) = change
+            && next.placement(&spec.name).is_some()
+        {
+            *line = format!("+ namespace {} (mode eventual, kind {}, {})", spec.name, spec.keeping.as_str(), policy_of(next, spec));
+        }
+    }
+    lines
+}
+
+/// Until an upgrade is finished, all namespaces share the default tables.
+fn place(state: &ClusterState, local: &LocalNode, current: &ClusterSpec, next: &ClusterSpec) -> Result<FilePlacement, OperatorRefusal> {
+    if local.has_format(LATENCY_TABLES) {
+        let tables = local.council.next_tables(state).without(&state.moved_away());
+        return FilePlacement::of(state, &tables, current, next).map_err(|error| OperatorRefusal::Conflict(error.to_string()));
+    }
+    let needs_table = |spec: &&NamespaceSpec| {
+        let is_changed = current.namespace(&spec.name).is_some_and(|earlier| earlier.replicas != spec.replicas);
+        is_changed || spec.replicas > REPLICAS_MAX || next.placement(&spec.name).is_some()
+    };
+    match next.namespaces().find(needs_table) {
+        Some(spec) => Err(OperatorRefusal::Conflict(format!(
+            "the placement of namespace {} needs cluster format 8: upgrade all daemons, and run `isochrone upgrade finish`",
+            spec.name
+        ))),
+        None => Ok(FilePlacement { width: next.replica_width(), assignments: PolicyAssignments::default(), moves: Vec::new() }),
+    }
 }
 
 /// The first `[[redis_database]]` table removes the default databases, which applications may be using.
@@ -185,7 +252,9 @@ fn ineffective_token_notes(spec: &ClusterSpec, asks_for_tokens: bool) -> Vec<Str
 fn rejection_reason(change: &Change, spec: &ClusterSpec) -> Option<String> {
     match change {
         Change::ModeRefused { .. } => Some(change.to_string()),
-        Change::NamespaceChanged { name, field, .. } if matches!(*field, "replicas" | "kind") => {
+        Change::NamespaceChanged { name, field, .. }
+            if *field == "kind" || (*field == "replicas" && spec.namespace(name).is_some_and(|ns| ns.mode == Mode::Strong)) =>
+        {
             Some(format!("namespace {name}: `{field}` is fixed while the namespace exists; create a new namespace and copy the keys"))
         }
         // A table that was left out by mistake must not delete data, even with `--yes`.

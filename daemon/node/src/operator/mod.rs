@@ -3,7 +3,9 @@
 mod apply;
 pub(crate) mod file_level;
 pub(crate) mod health;
+mod namespace_use;
 pub(crate) mod origins;
+mod placement;
 pub(crate) mod plan;
 mod removed_namespaces;
 pub(crate) mod survey;
@@ -12,18 +14,12 @@ mod usage;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use isochrone_command::admin::{
-    CouncilView, KeyPlacement, MemberView, OperatorRefusal, PlacementSummary, ReplicationView, RoundTripsView, StoreView,
-};
-use isochrone_config::Mode;
+use isochrone_command::admin::{CouncilView, MemberView, PlacementSummary, ReplicationView, RoundTripsView, StoreView};
 use isochrone_council::Role;
-use isochrone_ident::{Key, Namespace, NodeId, Slot, lock};
-use isochrone_placement::Phase;
+use isochrone_ident::{NodeId, lock};
 use isochrone_store::Store;
-use serde_json::json;
 
 use crate::cluster::local::LocalNode;
-use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::erasure::NamespaceEraser;
 use crate::eventual::log::OperationLog;
@@ -127,49 +123,5 @@ impl AdminService {
             disk_bytes: stats.bytes.saturating_sub(stats.unwritten_bytes) + stats.log_bytes + stats.answers_bytes,
             disk_bytes_max: self.local.options.disk_bytes_max,
         }
-    }
-
-    pub(crate) fn key_placement(&self, ns: &Namespace, key: &Key) -> Result<KeyPlacement, OperatorRefusal> {
-        let view = self.local.view.load_full();
-        if view.namespace(ns).is_none() {
-            return Err(OperatorRefusal::NotFound(format!("there is no namespace `{ns}`")));
-        }
-        let slot = ClusterView::slot(ns, key.as_bytes());
-        if view.namespace(ns).is_some_and(|spec| spec.mode == Mode::Strong) {
-            let absent = || OperatorRefusal::Conflict("the cluster has not been bootstrapped yet".to_owned());
-            return self.strong_path.strong_key_placement(ns, key, slot).ok_or_else(absent);
-        }
-        let replicas = view.replicas(ns, slot);
-        let joint = matches!(view.placement.eventual.phase(slot), Phase::Joint { .. });
-        Ok(KeyPlacement {
-            ns: ns.to_string(),
-            key: key.to_string(),
-            slot: slot.number(),
-            epoch: view.epoch().0,
-            phase: if joint { "joint" } else { "stable" }.to_owned(),
-            replicas: self.local.replica_views(replicas.read.into_iter()),
-            next: self.local.replica_views(replicas.joining.into_iter()),
-            owner: None,
-        })
-    }
-
-    pub(crate) fn placement_value(&self) -> serde_json::Value {
-        let view = self.local.view.load_full();
-        let mut counts = BTreeMap::new();
-        for slot in Slot::all() {
-            for node in view.placement.eventual.read_set(slot) {
-                *counts.entry(node).or_default() += 1;
-            }
-        }
-        let shares: BTreeMap<String, u64> = counts.into_iter().map(|(node, count)| (node.to_string(), count)).collect();
-        let summary = self.placement_summary();
-        json!({
-            "slots": isochrone_ident::SLOTS,
-            "epoch_eventual": summary.epoch_eventual,
-            "epoch_strong": summary.epoch_strong,
-            "slots_moving": summary.slots_moving,
-            "slots_by_node": shares,
-            "strong": self.strong_path.strong_placement(),
-        })
     }
 }

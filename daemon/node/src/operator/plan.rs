@@ -162,7 +162,7 @@ impl AdminService {
         let state = self.local.council.state();
         let class = &state.placement.eventual;
         let inputs = change.applied_to(self.local.council.next_tables(&state))?;
-        let old = class.next().unwrap_or(class.current());
+        let old = class.newest();
         let new = inputs.eventual();
         let contents = self.contents();
         let moves = plan(old, &new, |slot| contents.of(slot));

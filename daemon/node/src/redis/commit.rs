@@ -9,7 +9,7 @@ use isochrone_redis::internal::{BatchProgress, CommandResult, Notice};
 use isochrone_redis::{Effect, Outcome};
 use tokio::time::Instant;
 
-use super::execution::{Execution, Interruption, StrongRead, partly_applied};
+use super::execution::{Execution, Interruption, Role, StrongRead, partly_applied};
 use super::index_order::Writes;
 use super::interpreters::run_long;
 use super::keyspace::BatchKey;
@@ -109,7 +109,11 @@ impl Execution<'_> {
             let effects = std::mem::take(&mut key.effects);
             let name = key.loaded.key.as_bytes();
             let is_read = effects.iter().all(|effect| *effect == Effect::Expired);
-            path.local.traffic.count_key(&key.loaded.spec.name, name, !effects.is_empty());
+            if self.role == Role::StandIn {
+                path.local.traffic.count_key_of_other_region(&key.loaded.spec.name, name, !effects.is_empty());
+            } else {
+                path.local.traffic.count_key(&key.loaded.spec.name, name, !effects.is_empty());
+            }
             if is_read && !self.shape.needs_no_state {
                 path.count_lookup(self.keys.router.view, &key.loaded, !self.shape.only_inspects, now_ms);
             }
@@ -144,7 +148,9 @@ impl Execution<'_> {
             is_partly_applied = true;
         }
         let guards = std::mem::take(&mut self.keys.guards).into_values().collect();
-        let committed = path.commit_local(self.keys.router.view, local, guards, now_ms, deadline).await;
+        let fences = self.followers.iter().chain([&self.batch]).filter_map(|batch| batch.fence);
+        let fence = if is_partly_applied { None } else { fences.min() };
+        let committed = path.commit_local(self.keys.router.view, local, guards, now_ms, fence, deadline).await;
         committed.map_err(|refusal| if is_partly_applied { partly_applied(&refusal.to_string()) } else { refusal })?;
         // The entries of other keys are ahead of their records once they have been written.
         let is_read_only = !is_partly_applied && remote.is_empty();

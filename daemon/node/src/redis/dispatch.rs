@@ -108,7 +108,7 @@ impl RedisPath {
         for key in &shape.keys {
             let (spec, slot, place) = router.locate(key.as_bytes())?;
             is_moving = is_moving || self.is_home_moving(&view, spec, slot);
-            needs_home = needs_home || self.reads_at_home(&view, spec, slot);
+            needs_home = needs_home || matches!(place, KeyPlace::Remote(home) if self.reads_at_home(&view, spec, slot, home));
             places.insert(place);
         }
         let route = match (places.first(), places.last()) {

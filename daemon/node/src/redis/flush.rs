@@ -46,7 +46,7 @@ impl RedisPath {
             return Ok(());
         }
         let now = self.local.now();
-        self.writes.check_writable(&view, now)?;
+        self.writes.check_writable(&view, &spec.name, now)?;
         let flush = [(spec.name.clone(), self.local.stamps.issue_untracked(now))];
         self.record_flushes(&flush).await.map_err(|error| Refusal::OutcomeUnknown { detail: error.to_string().into() })?;
         let neighbors = self.local.others().into_iter().filter(|node| self.is_in_region(&view, *node) && self.local.is_reachable(*node));

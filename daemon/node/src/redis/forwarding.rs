@@ -2,23 +2,30 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use isochrone_command::{KeyVersion, RedisBatch, RedisDatabase, Refusal};
 use isochrone_gossip::CallError;
-use isochrone_ident::{NodeId, lock};
+use isochrone_ident::{Hlc, NodeId, lock};
 use isochrone_redis::internal::{CommandResult, decode_reply};
 use isochrone_redis::{Protocol, Reply};
 use tokio::time::Instant;
 
-use super::RedisPath;
 use super::execution::{Executed, Role, partly_applied};
 use super::home_locks::HomeLocks;
 use super::messages::{ForwardedBatch, ForwardedLevel, ForwardedNotice, ForwardedOptions, ForwardedOutcome, RedisRequest, UnderLocks};
 use super::shape::BatchShape;
-use crate::cluster::format::REDIS_NOTICES;
+use super::{BATCH_TIMEOUT, REACHABILITY_POLL, RedisPath};
+use crate::cluster::clock::millis;
+use crate::cluster::format::{REDIS_NOTICES, REMOTE_CACHING};
 use crate::eventual::announcements::is_announced;
 use crate::options::Mutation;
+
+/// The time for a batch to reach its home and run there, if the home's clock is as far ahead as it may be.
+const FENCE_MARGIN: Duration = Duration::from_millis(500);
+/// A larger batch may need longer than that.
+const FENCED_BYTES_MAX: usize = 256 << 10;
 
 /// The result of sending a batch to another daemon.
 pub(super) enum Forwarded {
@@ -78,13 +85,24 @@ impl RedisPath {
             clock: self.local.stamps.last(),
             flush: self.local.flushes.of(namespace),
         };
+        let shape = BatchShape::of(&batch.commands, &[]);
+        let view = self.local.view.load_full();
+        let is_eventual_write = shape.may_write
+            && self.local.has_format(REMOTE_CACHING)
+            && !shape.keys.iter().any(|key| view.is_strong(batch.database.namespace_of(key.as_bytes())));
+        // A part of a larger batch must not be refused, because other parts may have been applied.
+        let fence = if is_eventual_write && under_locks.is_none() { self.fence_for(batch, deadline) } else { None };
+        let is_abroad = is_eventual_write && !self.is_in_region(&view, home);
+        if is_abroad && view.namespace(namespace).is_some() {
+            self.local.traffic.followed().count(namespace);
+            self.local.lookups.count_remote_write(namespace);
+        }
+        let copies = if is_abroad { self.expect_written(&view, batch, &shape.keys, home) } else { None };
         // Only daemons that know notices accept a cluster file with shared channels.
         let request = if self.local.has_format(REDIS_NOTICES) || shared_channels.is_some() {
             let notice_level = Some(ForwardedLevel(batch.notice_level));
-            RedisRequest::RunWithNotices(
-                forwarded,
-                ForwardedOptions { shared_channels: shared_channels.clone(), under_locks, notice_level },
-            )
+            let options = ForwardedOptions { shared_channels: shared_channels.clone(), under_locks, notice_level, fence, copies };
+            RedisRequest::RunWithNotices(forwarded, options)
         } else if let Some(UnderLocks { locks, now_ms }) = under_locks {
             RedisRequest::Commit { locks, now_ms, batch: forwarded }
         } else {
@@ -94,16 +112,17 @@ impl RedisPath {
         if self.local.options.has_planted_bug(Mutation::ResendForwarded) {
             let _ = self.call::<ForwardedOutcome>(home, &request, deadline).await;
         }
-        let shape = BatchShape::of(&batch.commands, &[]);
-        // A write must wait for a silent home. If it arrived there after all, it would replace the client's next one.
         let outcome = if shape.may_write {
-            self.call(home, &request, deadline).await
+            self.call_until_fenced(home, &request, fence, deadline).await
         } else {
             Ok(self.call_while_reachable(home, &request, deadline).await.unwrap_or(ForwardedOutcome::Declined))
         };
         let malformed = || Refusal::OutcomeUnknown { detail: format!("{home} sent a malformed reply").into() };
         let (results, clock): (Option<Vec<_>>, _) = match outcome {
-            Ok(ForwardedOutcome::RanWithNotices { results, clock }) => {
+            Ok(ForwardedOutcome::RanWithNotices { results, clock, written }) => {
+                if let RedisRequest::RunWithNotices(sent, _) = &request {
+                    self.keep_written(batch, &sent.commands, written, home, clock);
+                }
                 let decode = |(reply, notices): (_, Vec<ForwardedNotice>)| {
                     Some(CommandResult { reply: decode_reply(reply)?, notices: notices.into_iter().map(|notice| notice.0).collect() })
                 };
@@ -140,12 +159,45 @@ impl RedisPath {
         Ok(Forwarded::Done(Executed::Ran(results)))
     }
 
+    /// The fence for a batch's first attempts. One that needs longer, because it is large or slow, goes without.
+    fn fence_for(&self, batch: &RedisBatch, deadline: Instant) -> Option<Hlc> {
+        let is_new = deadline.saturating_duration_since(Instant::now()) > BATCH_TIMEOUT - FENCE_MARGIN;
+        let is_small = batch.commands.iter().flatten().map(Bytes::len).sum::<usize>() <= FENCED_BYTES_MAX;
+        let now = self.local.now().max(self.local.stamps.last().wall());
+        (is_new && is_small).then(|| Hlc::at(now.plus_millis(self.local.options.clock.ahead_ms_max + millis(FENCE_MARGIN))))
+    }
+
+    /// Sends a batch that may write. If that arrived at a silent home after all, it would replace the client's next write. So this gives up
+    /// on the home only once this daemon's clock has passed the fence (R4).
+    async fn call_until_fenced(
+        &self,
+        home: NodeId,
+        request: &RedisRequest,
+        fence: Option<Hlc>,
+        deadline: Instant,
+    ) -> Result<ForwardedOutcome, CallError> {
+        let Some(fence) = fence else { return self.call(home, request, deadline).await };
+        let fenced_off = async {
+            loop {
+                tokio::time::sleep(REACHABILITY_POLL).await;
+                if !self.local.is_reachable(home) && self.local.stamps.issue_untracked(self.local.now()).hlc > fence {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            outcome = self.call(home, request, deadline) => outcome,
+            () = fenced_off => Err(CallError::Deadline { sent: true }),
+        }
+    }
+
     /// Runs a batch for another daemon's client.
     pub(super) async fn run_forwarded(
         self: &Arc<Self>,
         from: NodeId,
         forwarded: ForwardedBatch,
-        ForwardedOptions { shared_channels, under_locks, notice_level }: ForwardedOptions,
+        ForwardedOptions { shared_channels, under_locks, notice_level, fence, copies }: ForwardedOptions,
         deadline: Instant,
     ) -> ForwardedOutcome {
         let mut database = RedisDatabase::new(0, forwarded.namespace);
@@ -161,6 +213,7 @@ impl RedisPath {
         let protocol = if forwarded.is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
         let mut batch = RedisBatch::new(Arc::new(database), forwarded.commands, protocol);
         batch.is_transaction = forwarded.is_transaction;
+        batch.fence = if self.local.options.has_planted_bug(Mutation::IgnoreFence) { None } else { fence };
         batch.notice_level = notice_level.as_ref().map(|level| level.0).unwrap_or_default();
         batch.watched = forwarded.watched.into_iter().map(|(key, version)| (key, KeyVersion(version))).collect();
         // The rest of the time is for the response, so that the sender learns that nothing was applied.
@@ -179,7 +232,14 @@ impl RedisPath {
             Ok(Executed::Ran(results)) if notice_level.is_some() => {
                 let encode =
                     |CommandResult { reply, notices }| (encoded(&reply, protocol), notices.into_iter().map(ForwardedNotice).collect());
-                ForwardedOutcome::RanWithNotices { results: results.into_iter().map(encode).collect(), clock: self.local.stamps.last() }
+                // No other response has this clock, so the states include every write whose response has the same or an earlier one.
+                let clock =
+                    if role == Role::StandIn { self.local.stamps.issue_untracked(self.local.now()).hlc } else { self.local.stamps.last() };
+                let written = match copies {
+                    Some(opening) => self.written_states(&batch, from, opening).await,
+                    None => Vec::new(),
+                };
+                ForwardedOutcome::RanWithNotices { results: results.into_iter().map(encode).collect(), clock, written }
             }
             Ok(Executed::Ran(results)) => ForwardedOutcome::Ran {
                 replies: self.publish_all(&batch.database, results).iter().map(|reply| encoded(reply, protocol)).collect(),
@@ -189,6 +249,7 @@ impl RedisPath {
             Ok(Executed::Declined) => ForwardedOutcome::Declined,
             Ok(Executed::Moved) if self.local.home.phase().is_away() => ForwardedOutcome::Away,
             Ok(Executed::Moved) => ForwardedOutcome::Busy,
+            Err(Refusal::DeadlineBefore) if fence.is_some() && Instant::now() < deadline => ForwardedOutcome::Busy,
             Err(refusal) => ForwardedOutcome::Failed(encoded(&refusal.to_redis_reply(), protocol)),
         }
     }

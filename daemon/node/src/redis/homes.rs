@@ -66,7 +66,7 @@ impl RedisPath {
 
     /// The first available replica in this region, or else a [stand-in](Self::stand_in). `None` if no replica is reachable.
     pub(super) fn home_of(&self, view: &ClusterView, spec: &NamespaceSpec, slot: Slot) -> Option<NodeId> {
-        let replicas = || view.placement.eventual.read_set(slot).take(spec.replicas.into());
+        let replicas = || view.layout_of(spec).readers(slot);
         for node in replicas().filter(|node| self.is_in_region(view, *node)) {
             if self.is_available(node) {
                 return Some(node);
@@ -123,9 +123,10 @@ impl RedisPath {
         join_all(calls).await
     }
 
-    /// Whether reads go to the home. In a region without a replica of its own, a read copy saves the round trip.
-    pub(super) fn reads_at_home(&self, view: &ClusterView, spec: &NamespaceSpec, slot: Slot) -> bool {
-        view.placement.eventual.read_set(slot).take(spec.replicas.into()).any(|node| self.is_in_region(view, node))
+    /// Whether reads go to a key's home. If that is in another region, a read copy saves the round trip. A replica that is catching up keeps
+    /// no copies.
+    pub(super) fn reads_at_home(&self, view: &ClusterView, spec: &NamespaceSpec, slot: Slot, home: NodeId) -> bool {
+        self.is_in_region(view, home) || view.reads_here(spec, slot)
     }
 
     /// Whether a daemon that does not respond may only have stalled.

@@ -45,7 +45,7 @@ impl<'a> KeyRouter<'a> {
         let LoadedKey { spec, slot, .. } = loaded;
         let key = loaded.key.clone();
         let session = Session::default();
-        let wanted = KeyLookup { spec, slot, ns: &spec.name, kind: Kind::Value, key: &key, session: &session, deadline };
+        let wanted = KeyLookup { spec, slot, ns: &spec.name, kind: Kind::Value, key: &key, session: &session, has_token: false, deadline };
         match place {
             KeyPlace::Local => {
                 path.reads.complete(spec, Kind::Value, &key, false).await;
@@ -53,7 +53,7 @@ impl<'a> KeyRouter<'a> {
             }
             KeyPlace::Strong => return path.load_strong(&mut loaded, is_exact, deadline).await.map(|()| loaded),
             // Only the home is certain to have what the region's other daemons have written.
-            KeyPlace::Remote(home) if is_exact || path.reads_at_home(self.view, spec, slot) => {
+            KeyPlace::Remote(home) if is_exact || path.reads_at_home(self.view, spec, slot, home) => {
                 let request = wanted.request(None);
                 let response = path.reads.read_from_replica(home, request, deadline.min(Instant::now() + path.local.options.read_deadline));
                 if let Some(response) = response.await.ok().filter(|response| wanted.is_fresh_enough(response.age_ms)) {
@@ -351,6 +351,11 @@ impl<'a> Execution<'a> {
                 // A partitioned region can still delete a key that it knows nothing about.
                 Err(_) if shape.needs_no_state && place == KeyPlace::Unreachable => {
                     path.load_unread(router.view, &mut missing);
+                    missing
+                }
+                Err(refusal)
+                    if !shape.may_write && !is_exact && path.reads.counts_as_miss(router.view, missing.spec, missing.slot, &refusal) =>
+                {
                     missing
                 }
                 read => read?,

@@ -205,7 +205,7 @@ impl RedisPath {
         let now_ms = now.millis().cast_signed();
         let (reply, effects) = run(Some(&mut loaded), now_ms)?;
         if effects.iter().any(|(_, effect)| *effect != Effect::Expired) {
-            self.writes.check_writable(&view, now).ok()?;
+            self.writes.check_writable(&view, &spec.name, now).ok()?;
             let first = self.local.stamps.issue(now);
             let effects = effects.into_iter().map(|(_, effect)| effect);
             if !(self.record_effects(&mut loaded, effects, &mut Some(first), now_ms).is_ok() && self.put_in_memory(&loaded, first)) {
@@ -267,7 +267,7 @@ impl RedisPath {
 
     pub(super) fn read_local(&self, loaded: &LoadedKey<'_>) -> Result<Option<Record>, Refusal> {
         if let Some(max_ms) = loaded.spec.max_staleness.map(isochrone_config::Span::as_millis) {
-            let age_ms = self.watermarks.age_ms().unwrap_or(u64::MAX);
+            let age_ms = self.watermarks.age_ms(&self.local.view.load(), &loaded.spec.name).unwrap_or(u64::MAX);
             if age_ms > max_ms {
                 return Err(Refusal::TooStale { age_ms, max_ms });
             }
@@ -365,13 +365,14 @@ impl RedisPath {
     }
 
     /// Records the effects on keys of one eventual namespace, and stores them in one commit. The locks are released once the records are
-    /// readable, even if the caller stops waiting.
+    /// readable, even if the caller stops waiting. Nothing is stored with a version after `fence` (R4).
     pub(super) async fn commit_local(
         &self,
         view: &ClusterView,
         mut written: Vec<(&mut LoadedKey<'_>, Vec<Effect>)>,
         guards: Vec<SlotGuard>,
         now_ms: i64,
+        fence: Option<Hlc>,
         deadline: Instant,
     ) -> Result<(), Refusal> {
         let Some((first, _)) = written.first() else { return Ok(()) };
@@ -382,6 +383,10 @@ impl RedisPath {
         let mut unused = Some(issued);
         for (loaded, effects) in &mut written {
             self.record_effects(loaded, effects.drain(..), &mut unused, now_ms).inspect_err(|_| self.local.stamps.settle(issued))?;
+        }
+        if fence.is_some_and(|fence| self.local.stamps.last() > fence) {
+            self.local.stamps.settle(issued);
+            return Err(Refusal::DeadlineBefore);
         }
         let placed = |(loaded, _): &(&mut LoadedKey<'_>, _)| {
             let (ns, key, write) = (loaded.spec.name.clone(), loaded.key.clone(), Write::Merge(loaded.record.clone()?));

@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout};
 use super::messages::{Arrival, EarlierWrites, RedisRequest};
 use super::{REACHABILITY_POLL, RedisPath};
 use crate::cluster::home_state::poll_until;
+use crate::cluster::layout::ReplicaLayout;
 use crate::cluster::view::ClusterView;
 
 /// How long a sender waits for its neighbours to name their writes.
@@ -126,9 +127,9 @@ impl RedisPath {
         let mut known = lock(&self.state.message_order.distant_replicas);
         if known.applied != view.applied || known.available_here != available_here {
             let mut nodes = BTreeSet::new();
-            for count in replica_counts(&view) {
+            for layout in layouts(&view) {
                 for slot in Slot::all() {
-                    let replicas = || view.placement.eventual.read_set(slot).take(count);
+                    let replicas = || layout.readers(slot);
                     if !replicas().any(|node| available_here.contains(&node)) {
                         nodes.extend(replicas().filter(|node| !self.is_in_region(&view, *node)));
                     }
@@ -141,8 +142,9 @@ impl RedisPath {
 }
 
 /// Those of the eventual namespaces that Redis clients use.
-fn replica_counts(view: &ClusterView) -> BTreeSet<usize> {
+fn layouts(view: &ClusterView) -> impl Iterator<Item = ReplicaLayout<'_>> {
     let eventual = view.namespaces().filter(|spec| spec.mode == Mode::Eventual);
     let used = eventual.filter(|spec| spec.name.as_str() == CACHE || view.redis_databases.iter().any(|used| used.namespace == spec.name));
-    used.map(|spec| spec.replicas.into()).collect()
+    let mut seen = BTreeSet::new();
+    used.map(|spec| view.layout_of(spec)).filter(move |layout| seen.insert(layout.id()))
 }

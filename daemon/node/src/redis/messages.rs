@@ -8,6 +8,8 @@ use isochrone_redis::internal::{Notice, NoticeLevel};
 use isochrone_replica::{Opening, Position, Record};
 use serde::{Deserialize, Serialize};
 
+use crate::wire::ReadResponse;
+
 /// The time of the latest flush of each namespace.
 pub(super) type FlushTimes = Vec<(Namespace, Version)>;
 
@@ -68,6 +70,19 @@ pub(super) struct ForwardedOptions {
     pub(super) under_locks: Option<UnderLocks>,
     /// With `None`, the receiver publishes the messages itself.
     pub(super) notice_level: Option<ForwardedLevel>,
+    /// The receiver writes nothing at a later timestamp (R4).
+    pub(super) fence: Option<Hlc>,
+    /// The sender's invalidation stream from the receiver, if it wants read copies of the keys that it writes.
+    pub(super) copies: Option<Opening>,
+}
+
+/// The state of a key after a forwarded batch, for the sender to keep as a read copy.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct WrittenState {
+    pub(super) key: Key,
+    pub(super) state: ReadResponse,
+    /// The command and the argument that hold the value of a string. The state has an empty one then.
+    pub(super) value_at: Option<(u32, u32)>,
 }
 
 /// Marks a batch as one home's part of a larger batch (C6).
@@ -170,7 +185,7 @@ pub(super) enum ForwardedOutcome {
     /// Nothing was run, because another replica stands in for the receiver. Since cluster format 4.
     Away,
     /// Like `Ran`, with each reply's notices. Since cluster format 8.
-    RanWithNotices { results: Vec<(Bytes, Vec<ForwardedNotice>)>, clock: Hlc },
+    RanWithNotices { results: Vec<(Bytes, Vec<ForwardedNotice>)>, clock: Hlc, written: Vec<WrittenState> },
 }
 
 /// A frame of [`crate::wire::MESSAGES`].

@@ -43,6 +43,7 @@ mod strong;
 mod subscriptions;
 mod views;
 mod wait;
+mod written_copies;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -55,7 +56,6 @@ use isochrone_command::{Channels, RedisDatabase, Refusal};
 use isochrone_config::{ByteSize, NamespaceSpec};
 use isochrone_gossip::{Call, CallError, PeerBytes};
 use isochrone_ident::{Key, Namespace, NodeId, is_cache_database};
-use isochrone_placement::Placement;
 use isochrone_redis::internal::CommandResult;
 use isochrone_redis::{Command, Limits, ScriptCache};
 use isochrone_replica::Session;
@@ -127,8 +127,8 @@ pub(crate) struct RedisState {
     strong_locks: SlotLocks,
     granted: GrantedLocks,
     away: AwayHomes,
-    /// The latest placement whose moved homes have taken over.
-    handed_over: ArcSwap<Placement>,
+    /// The latest view whose moved homes have taken over.
+    handed_over: ArcSwap<ClusterView>,
     queues: KeyQueues,
     lock_keys: LockKeys,
     redundant_writes: RedundantWrites,
@@ -150,7 +150,7 @@ pub(crate) struct RedisState {
 }
 
 impl RedisState {
-    pub(crate) fn new(seed: u64, store: &Store, placement: Arc<Placement>) -> Self {
+    pub(crate) fn new(seed: u64, store: &Store, view: Arc<ClusterView>) -> Self {
         let memory = Arc::<MemoryBudget>::default();
         let view_bytes_max = (store.memory_bytes_max() / 2).min(isochrone_ident::MemoryAccount::of_process().limit_bytes() / 32);
         Self {
@@ -162,7 +162,7 @@ impl RedisState {
             strong_locks: SlotLocks::default(),
             granted: GrantedLocks::default(),
             away: AwayHomes::default(),
-            handed_over: ArcSwap::new(placement),
+            handed_over: ArcSwap::new(view),
             queues: KeyQueues::default(),
             lock_keys: LockKeys::default(),
             redundant_writes: RedundantWrites::default(),
@@ -228,6 +228,9 @@ impl RedisPath {
         if is_cache_database(database.namespace.as_str()) && !self.local.has_format(CACHE_DATABASES) {
             let detail = "this database needs cluster format 8: upgrade all daemons, and run `isochrone upgrade finish`";
             return Err(Refusal::NotReady { detail: detail.into() });
+        }
+        if self.local.view.load().has_write_leases {
+            self.writes.leases.await_first(&self.local.view.load_full(), &database.namespace).await;
         }
         let view = self.local.view.load();
         database.namespaces().try_for_each(|ns| spec_of(&view, ns).map(drop))

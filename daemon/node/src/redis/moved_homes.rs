@@ -12,12 +12,12 @@ use std::sync::Arc;
 
 use isochrone_config::NamespaceSpec;
 use isochrone_ident::{NodeId, Slot};
-use isochrone_placement::Placement;
 use tokio::time::Instant;
 
 use super::RedisPath;
 use super::hand_over::STEP_TIMEOUT;
 use super::messages::HandOverStep;
+use crate::cluster::layout::ReplicaLayout;
 use crate::cluster::view::ClusterView;
 use crate::options::Mutation;
 
@@ -25,20 +25,23 @@ impl RedisPath {
     /// Whether commands on the slot must wait at this daemon.
     pub(super) fn is_home_moving(&self, view: &ClusterView, spec: &NamespaceSpec, slot: Slot) -> bool {
         let earlier = self.state.handed_over.load();
-        !Arc::ptr_eq(&earlier, &view.placement) && !self.new_homes(view, &earlier, spec.replicas.into(), slot).is_empty()
+        !Arc::ptr_eq(&earlier.placement, &view.placement)
+            && view
+                .earlier_layout(&earlier, spec)
+                .is_some_and(|before| !self.new_homes(view, before, view.layout_of(spec), slot).is_empty())
     }
 
     /// The replicas whose catching up this daemon must wait for. Empty unless it is the slot's new home, its region has lost the slot, or
     /// the replica that got the region's last write has.
-    fn new_homes(&self, view: &ClusterView, earlier: &Placement, replicas: usize, slot: Slot) -> Vec<NodeId> {
-        let home_in = |placement: &Placement| placement.eventual.read_set(slot).take(replicas).find(|node| self.is_in_region(view, *node));
-        let current = || view.placement.eventual.read_set(slot).take(replicas);
+    fn new_homes(&self, view: &ClusterView, before: ReplicaLayout<'_>, after: ReplicaLayout<'_>, slot: Slot) -> Vec<NodeId> {
+        let home_in = |layout: ReplicaLayout<'_>| layout.readers(slot).find(|node| self.is_in_region(view, *node));
+        let current = || after.readers(slot);
         let has_lost_stand_in = || {
             let Some((home, clock)) = self.state.recent_writes.last(slot) else { return false };
-            let was_replica = earlier.eventual.read_set(slot).take(replicas).any(|node| node == home);
+            let was_replica = before.readers(slot).any(|node| node == home);
             clock > self.watermarks.stable() && was_replica && !current().any(|node| node == home)
         };
-        match (home_in(earlier), home_in(&view.placement)) {
+        match (home_in(before), home_in(after)) {
             (old, Some(new)) if old != Some(new) && new == self.local.id() => vec![new],
             (old, None) if old.is_some() || has_lost_stand_in() => current().collect(),
             _ => Vec::new(),
@@ -51,16 +54,16 @@ impl RedisPath {
         loop {
             let view = self.local.view.load_full();
             let earlier = self.state.handed_over.load_full();
-            if !Arc::ptr_eq(&earlier, &view.placement) && self.local.has_cache_rule(Mutation::MoveWithoutHandOver) {
+            if !Arc::ptr_eq(&earlier.placement, &view.placement) && self.local.has_cache_rule(Mutation::MoveWithoutHandOver) {
                 let mut homes = BTreeSet::new();
-                for replicas in view.replica_counts() {
-                    homes.extend(Slot::all().flat_map(|slot| self.new_homes(&view, &earlier, replicas, slot)));
+                for (before, after) in view.layout_changes(&earlier) {
+                    homes.extend(Slot::all().flat_map(|slot| self.new_homes(&view, before, after, slot)));
                 }
                 if !homes.is_empty() {
                     self.hand_over_to(homes, &view).await;
                 }
             }
-            self.state.handed_over.store(Arc::clone(&view.placement));
+            self.state.handed_over.store(Arc::clone(&view));
             if changed.changed().await.is_err() {
                 return;
             }

@@ -34,14 +34,22 @@ impl RedisPath {
         others.into_iter().map(Result::unwrap_or_default).fold(own, u32::min) as usize
     }
 
-    /// Waits until `count` other replicas of every slot have this daemon's writes so far. Returns how many do.
-    pub(super) async fn wait_for_own_writes(&self, ns: &Namespace, count: u32, until: Instant) -> u32 {
+    /// Waits until this daemon's writes so far are in its log, and announced to the holders of read copies. Returns whether they are.
+    pub(super) async fn await_logged(&self, until: Instant) -> bool {
         let last = self.local.stamps.last();
         while self.local.stamp_floor() < last {
             if Instant::now() >= until {
-                return 0;
+                return false;
             }
             sleep(LOG_POLL).await;
+        }
+        true
+    }
+
+    /// Waits until `count` other replicas of every slot have this daemon's writes so far. Returns how many do.
+    pub(super) async fn wait_for_own_writes(&self, ns: &Namespace, count: u32, until: Instant) -> u32 {
+        if !self.await_logged(until).await {
+            return 0;
         }
         let (head, mut acknowledged) = (*self.operations.head.borrow(), self.operations.acknowledged.subscribe());
         let view = self.local.view.load_full();

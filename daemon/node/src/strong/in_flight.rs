@@ -78,6 +78,7 @@ impl QuorumEngine {
     fn submit(&self, operation: OperationId, slot: Slot, key: KeyName, proposal: Proposal, own: Option<KeyState>) -> Vec<Output> {
         let (now, configuration) = (self.now(), self.configuration(slot));
         let deferral = self.deferral_micros(slot, &key, &proposal);
+        let read_before = if own.is_none() && proposal.want == ProposalKind::Read { self.read_records.get(&key) } else { None };
         let mut proposer = lock(&self.proposer);
         if let Some(own) = own.as_ref().filter(|_| proposal.want != ProposalKind::Read) {
             proposer.exceed(slot, &key, own.promised);
@@ -85,7 +86,7 @@ impl QuorumEngine {
         let earlier = configuration.filter(|_| proposer.phase(slot).is_none()).map(|configuration| proposer.configure(now, configuration));
         let mut outputs = match deferral {
             Some(micros) => proposer.submit_deferred(operation, slot, key, proposal, micros),
-            None => proposer.submit_beside(now, operation, slot, key, proposal, own.and_then(|own| own.accepted)),
+            None => proposer.submit_beside(now, operation, slot, key, proposal, own.and_then(|own| own.accepted).or(read_before)),
         };
         if let Some(earlier) = earlier {
             outputs.splice(..0, earlier);

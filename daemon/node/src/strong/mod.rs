@@ -43,6 +43,7 @@ pub(crate) mod path;
 mod pinned;
 mod prefetch;
 mod read_copies;
+mod read_records;
 mod recent_states;
 mod registers;
 pub(crate) mod request_names;
@@ -156,6 +157,7 @@ pub(crate) struct QuorumEngine {
     has_reached_quorums: AtomicBool,
     hints: Arc<AcceptHints>,
     chosen: ReadCopyCache,
+    read_records: read_records::ReadRecords,
     moves: SlotMoves,
     delays: GcBlockers,
     bounds: Bounds,
@@ -226,6 +228,8 @@ impl QuorumEngine {
             has_reached_quorums: AtomicBool::new(false),
             hints: Arc::default(),
             chosen: ReadCopyCache::new(strong.copies_bytes),
+            // Most of them share their value with a read copy.
+            read_records: read_records::ReadRecords::new(strong.copies_bytes / 4),
             moves: SlotMoves::default(),
             delays: GcBlockers::default(),
             bounds,
@@ -373,6 +377,7 @@ impl QuorumEngine {
     fn route_response(&self, response: Answer, work: &mut VecDeque<QuorumWork>) {
         match response.tag.asker() {
             Requester::Proposer => {
+                self.remember_read(&response);
                 let outputs = lock(&self.proposer).answer(self.now(), response);
                 work.extend(outputs.into_iter().map(QuorumWork::Output));
             }

@@ -164,6 +164,7 @@ impl ReadCopyCache {
 impl QuorumEngine {
     /// Drops all copies of a namespace.
     pub(crate) fn drop_copies_of(&self, ns: &Namespace) {
+        self.read_records.drop_namespace(ns);
         let copies = &self.chosen.copies;
         copies.iter().filter(|(key, _)| key.namespace == *ns).for_each(|(key, _)| copies.invalidate(&*key));
     }

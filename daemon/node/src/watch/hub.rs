@@ -334,7 +334,7 @@ impl WatchHub {
         for key in keys {
             for listener in &listeners {
                 // A client that reads the key again must not get a read copy whose invalidation is still on its way.
-                self.context.reads.copies.written_here(&CopiedKey { ns: &self.ns, kind: Kind::Value, key: key.as_bytes() });
+                self.context.reads.copies.invalidate(&CopiedKey { ns: &self.ns, kind: Kind::Value, key: key.as_bytes() });
                 listener.changed(key);
             }
         }

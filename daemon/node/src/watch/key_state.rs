@@ -222,7 +222,10 @@ impl WatchService {
         let deadline = Instant::now() + self.local.options.read_deadline;
         match self
             .reads
-            .find(&view, &KeyLookup { spec, slot, ns, kind: Kind::Value, key: &noted.key, session: seen_elsewhere, deadline })
+            .find(
+                &view,
+                &KeyLookup { spec, slot, ns, kind: Kind::Value, key: &noted.key, session: seen_elsewhere, has_token: true, deadline },
+            )
             .await
         {
             Ok(found) => match found.record {
@@ -249,7 +252,8 @@ impl WatchService {
             return self.read_local_state(ns, noted).map_err(|detail| Refusal::Internal { detail: detail.to_string().into() });
         }
         let deadline = Instant::now() + self.local.options.read_deadline;
-        let wanted = KeyLookup { spec, slot, ns, kind: Kind::Value, key: &noted.key, session: &Session::default(), deadline };
+        let wanted =
+            KeyLookup { spec, slot, ns, kind: Kind::Value, key: &noted.key, session: &Session::default(), has_token: true, deadline };
         let found = self.reads.find(&view, &wanted).await?;
         Ok(match found.record {
             Some(record) => self.observed(ns, record, noted),

@@ -103,6 +103,14 @@ pub(crate) const EVICTABLE: ServiceId = ServiceId(58);
 pub(crate) const PULL_KEYS: ServiceId = ServiceId(59);
 /// The stream of published messages, with the writes that they follow (R13). Since cluster format 8.
 pub(crate) const MESSAGES: ServiceId = ServiceId(60);
+/// Like [`READ`], while another replica is being waited for. The response is a [`HedgeResponse`]. Since cluster format 8.
+pub(crate) const READ_HEDGE: ServiceId = ServiceId(61);
+/// Renews the sender's write lease (E15). Only daemons that know the setting `write_lease` call it.
+pub(crate) const WRITE_LEASE: ServiceId = ServiceId(62);
+/// Like [`FETCH`], for the namespaces of one table, which follow the request (P8). Since cluster format 8.
+pub(crate) const FETCH_TABLE: ServiceId = ServiceId(63);
+/// The traffic and the size of namespaces at the receiver (P8). Since cluster format 8.
+pub(crate) const NAMESPACE_USE: ServiceId = ServiceId(64);
 
 /// Watermarks that hold for every receiver: of one member, or the minimum of several.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -347,6 +355,29 @@ pub(crate) struct ReadResponse {
     pub(crate) ticket: Option<CopyTicket>,
 }
 
+/// The response to a hedged read.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum HedgeResponse {
+    Whole(ReadResponse),
+    /// The state has this many bytes. It is left out, because the first replica is probably still sending it.
+    Large(u64),
+}
+
+/// The watermarks of a replica that has not heard from some members for a while. Its heartbeats stand still meanwhile (E10).
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PartialWatermarks {
+    /// The position of the last invalidation before them.
+    pub(crate) position: Position,
+    /// The fingerprint of the members and the placement phase for which they hold.
+    pub(crate) view: u64,
+    /// The replica has the writes of these members up to these times.
+    pub(crate) lagging: Vec<(NodeId, Hlc)>,
+    /// It has those of all others up to this time.
+    pub(crate) others: Hlc,
+    /// The watermark for namespaces with write leases (E15).
+    pub(crate) leased: Hlc,
+}
+
 /// A message on the invalidation stream, from the daemon that holds read copies (E10).
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum CopyStreamRequest {
@@ -380,6 +411,10 @@ pub(crate) enum CopyStreamResponse {
     Overflowed,
     /// The replica has reached its limit of streams. Carries a human-readable reason.
     Refused(String),
+    /// Follows a heartbeat while members lag. This variant and the next exist since cluster format 8.
+    Partial(PartialWatermarks),
+    /// At the ticket's position, the replica's state of the key is the subscriber's own write of this version.
+    Stored(KeyHash, Version, CopyTicket),
 }
 
 /// Requests a page of key names from one replica.

@@ -72,7 +72,7 @@ fn a_table_with_a_cell_out_of_range_does_not_decode() {
     assert!(postcard::from_bytes::<SlotTable>(&sound).is_ok());
     for (width, members, cells) in [
         (0_u8, vec![node], vec![0_u16; 4096]),
-        (8, vec![node], vec![0; 4096]),
+        (33, vec![node], vec![0; 4096]),
         (1, vec![node], vec![1; 4096]),
         (1, vec![node], vec![0; 4095]),
         (1, vec![node, node], vec![0; 4096]),

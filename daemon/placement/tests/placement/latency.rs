@@ -10,11 +10,11 @@ use crate::clusters::{cluster, lost_and_gained, node_of, region, without};
 
 const GOALS: [Goal; 2] = [Goal::FirstRead, Goal::Majority];
 const AMERICAS: [&str; 3] = ["us-east", "us-west", "sa-east"];
-const EUROPE: [&str; 3] = ["eu-west", "eu-central", "eu-north"];
+pub(crate) const EUROPE: [&str; 3] = ["eu-west", "eu-central", "eu-north"];
 const ASIA_PACIFIC: [&str; 3] = ["ap-northeast", "ap-south", "ap-southeast"];
 
 /// `each` nodes in each of the nine regions. Every `salt` gives them other ids.
-fn nine(each: usize, salt: usize) -> Vec<Candidate> {
+pub(crate) fn nine(each: usize, salt: usize) -> Vec<Candidate> {
     let candidate = |region: usize, number: usize| Candidate {
         node: node_of(region, salt * 1000 + number),
         region: Region::new(NAMES[region]).expect("a valid region"),
@@ -24,7 +24,7 @@ fn nine(each: usize, salt: usize) -> Vec<Candidate> {
     (0..each).flat_map(|number| (0..9).map(move |region| candidate(region, number))).collect()
 }
 
-fn regions_of(candidates: &[Candidate]) -> BTreeMap<NodeId, Region> {
+pub(crate) fn regions_of(candidates: &[Candidate]) -> BTreeMap<NodeId, Region> {
     candidates.iter().map(|candidate| (candidate.node, candidate.region.clone())).collect()
 }
 
@@ -35,7 +35,7 @@ fn mean_ms(table: &SlotTable, candidates: &[Candidate], round_trips: &RoundTrips
 }
 
 /// The least and the greatest load, in fair shares of equal nodes.
-fn load_range(table: &SlotTable) -> (f64, f64) {
+pub(crate) fn load_range(table: &SlotTable) -> (f64, f64) {
     let fair = 4096.0 * table.depth() as f64 / table.members().len() as f64;
     let shares = table.loads().into_iter().map(|load| f64::from(load) / fair);
     (shares.clone().fold(f64::MAX, f64::min), shares.fold(0.0, f64::max))
@@ -139,8 +139,8 @@ fn p7_a_removal_moves_only_the_removed_nodes_replicas() {
                 assert_eq!(lost_and_gained(&whole, &repaired), (held, held));
                 assert_eq!(inputs.repaired(&repaired), repaired, "removing a drained node moves nothing");
                 let reviewed = inputs.improved(&repaired).unwrap_or(repaired);
-                // A region's only node has a twentieth more than an equal share as its fair share.
-                assert!(load_range(&reviewed).1 <= 1.35, "{goal:?} {each} {width} {lost}: {:?}", load_range(&reviewed));
+                // A region's only node has a twentieth more than an equal share as its fair share. An overload of a twentieth moves nothing.
+                assert!(load_range(&reviewed).1 <= 1.25 * 1.05 * 1.05, "{goal:?} {each} {width} {lost}: {:?}", load_range(&reviewed));
             }
         }
     }
@@ -184,5 +184,18 @@ fn p3_thirty_regions_beat_the_plain_ring() {
         let table = TableInputs::new(&candidates, 3, goal, &round_trips).first_table();
         let (ms, plain_ms) = (mean_ms(&table, &candidates, &round_trips, goal), mean_ms(&plain, &candidates, &round_trips, goal));
         assert!(ms < plain_ms && load_range(&table).1 <= 1.252, "{goal:?}: {ms} ms, plain {plain_ms} ms, {:?}", load_range(&table));
+    }
+}
+
+/// That is the case until an upgrade is finished.
+#[test]
+fn p7_without_round_trips_a_new_region_takes_only_its_share() {
+    let candidates = nine(1, 0);
+    let unknown = RoundTrips::default();
+    for goal in GOALS {
+        let before = TableInputs::new(&candidates[..8], 3, goal, &unknown).first_table();
+        let after = TableInputs::new(&candidates, 3, goal, &unknown).rebalanced(&before);
+        let (_, moved) = lost_and_gained(&before, &after);
+        assert!(moved as f64 <= 1.1 * 3.0 * 4096.0 / 9.0, "{goal:?}: {moved}");
     }
 }

@@ -5,4 +5,5 @@ mod hostile;
 mod latency;
 mod lookup;
 mod movement;
+mod policies;
 mod ranking;

@@ -316,14 +316,20 @@ impl Proposer {
         self.warm.phase(key) == Some(phase) || self.writing.contains_key(key) || self.grants.is_open(slot, key, phase)
     }
 
+    /// The slot and key of the round that a response belongs to, if that is still running.
+    #[must_use]
+    pub fn key_of(&self, tag: Tag) -> Option<(Slot, KeyName)> {
+        self.rounds.get(&tag.round).map(|round| (round.slot, round.key.clone()))
+    }
+
     /// Submits an operation on a key. It ends with [`Output::Done`] or [`Output::HandOver`], or when the caller calls
     /// [`Proposer::give_up`].
     pub fn submit(&mut self, now: WallMicros, operation: OperationId, slot: Slot, key: KeyName, proposal: Proposal) -> Vec<Output> {
         self.submit_beside(now, operation, slot, key, proposal, None)
     }
 
-    /// Like [`Proposer::submit`], where `own` is the local acceptor's record of the key. For a read, acceptors that hold the same record
-    /// need not send it.
+    /// Like [`Proposer::submit`], where `own` is any acceptor's record of the key. For a read, acceptors that hold the same record need
+    /// not send it.
     pub fn submit_beside(
         &mut self,
         now: WallMicros,

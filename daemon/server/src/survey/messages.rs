@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use isochrone_command::internal::{LockPatterns, RefusedCommand};
-use isochrone_node::SigningState;
+use isochrone_node::{RemoteWaits, SigningState};
 use serde::{Deserialize, Serialize};
 
 pub use crate::certificates::CertificateProblem;
@@ -82,6 +82,7 @@ pub struct DaemonReport {
     /// The Redis commands that clients were refused.
     pub refused_commands: Vec<RefusedCommand>,
     pub lock_patterns: Vec<LockPatterns>,
+    pub remote_waits: Vec<RemoteWaits>,
 }
 
 /// The cluster's last backup.

@@ -56,6 +56,7 @@ impl DaemonSurvey {
             certificate_problems,
             refused_commands: isochrone_command::RedisBackend::refused_commands(node).list(),
             lock_patterns: isochrone_command::RedisBackend::lock_patterns(node),
+            remote_waits: node.remote_waits(),
             brief: self.summary(),
             level: level.to_owned(),
             sentence: health.sentence,

@@ -333,7 +333,7 @@ impl StateExchange {
         let mut page = self.store.log_after(Sequence(0), LOG_PAGE)?;
         let view = self.local.view.load_full();
         // A lost write may have left the log before any replica had it.
-        if view.replica_counts().any(|count| Slot::all().any(|slot| self.have_all_lapsed(view.holders(slot, count)))) {
+        if view.layouts().any(|layout| Slot::all().any(|slot| self.have_all_lapsed(layout.holders(slot)))) {
             self.store.forget_all_through(page.operations.first().map_or(self.local.stamps.last(), |oldest| oldest.version.hlc));
         }
         let mut lost = Vec::new();

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::messages::CacheRequest;
+use crate::cluster::layout::{ReplicaLayout, TableLayouts};
 use crate::cluster::view::ClusterView;
 use crate::eventual::log::OperationLog;
 use crate::eventual::merge::StateExchange;
@@ -52,7 +53,7 @@ pub(crate) struct KeyUses {
     pass: AtomicU64,
     queues: Mutex<UseQueues>,
     /// The slots whose uses this daemon has fetched, each with the epoch of its move.
-    fetched: Mutex<BTreeMap<Slot, Epoch>>,
+    fetched: Mutex<BTreeMap<(Slot, usize), Epoch>>,
 }
 
 /// The uses of the first `slots` that were requested.
@@ -107,9 +108,21 @@ impl KeyUses {
     }
 }
 
-/// The daemons that may have a slot's keys.
-fn replicas_of(view: &ClusterView, slot: Slot) -> impl Iterator<Item = NodeId> {
-    view.holders(slot, usize::MAX)
+/// The layouts of the evictable namespaces. A use names only its slot, so it goes to the replicas in all of them.
+fn cache_layouts(view: &ClusterView) -> Vec<ReplicaLayout<'_>> {
+    let whole_default = ReplicaLayout { class: &view.placement.eventual, count: usize::MAX };
+    let groups = view.policies.groups().iter().filter(|group| group.namespaces.iter().any(|ns| view.is_evictable(ns)));
+    std::iter::once(whole_default).chain(groups.map(|group| ReplicaLayout { class: &group.class, count: usize::MAX })).collect()
+}
+
+/// The daemons that may have a slot's evictable keys, each once.
+fn replicas_of(layouts: &[ReplicaLayout<'_>], slot: Slot, replicas: &mut Vec<NodeId>) {
+    replicas.clear();
+    for node in layouts.iter().flat_map(|layout| layout.holders(slot)) {
+        if !replicas.contains(&node) {
+            replicas.push(node);
+        }
+    }
 }
 
 impl OperationLog {
@@ -129,8 +142,11 @@ impl OperationLog {
             return;
         }
         pass_began.get_or_insert_with(|| (admitted, Instant::now()));
+        let layouts = cache_layouts(&view);
+        let mut replicas = Vec::new();
         for (report, tag) in tags {
-            for peer in replicas_of(&view, tag.slot()) {
+            replicas_of(&layouts, tag.slot(), &mut replicas);
+            for &peer in &replicas {
                 let queue = by_peer.entry(peer).or_default().entry(report).or_default();
                 if queue.len() < TAGS_MAX {
                     queue.push(tag);
@@ -162,9 +178,9 @@ impl OperationLog {
             return reports;
         }
         let view = self.local.view.load();
-        let slots = Slot::all().filter(|slot| {
-            if only_gained { view.joiners(*slot).contains(&peer) } else { replicas_of(&view, *slot).any(|replica| replica == peer) }
-        });
+        let layouts = cache_layouts(&view);
+        let is_replica = |slot| layouts.iter().any(|layout| layout.holders(slot).any(|replica| replica == peer));
+        let slots = Slot::all().filter(|slot| if only_gained { view.joiners(*slot).contains(&peer) } else { is_replica(*slot) });
         for (report, tag) in slots.flat_map(|slot| self.store.used_keys(slot)) {
             reports.entry(report).or_default().push(tag);
         }
@@ -181,11 +197,14 @@ impl StateExchange {
         }
         let view = self.local.view.load_full();
         let fetched = &self.operations.uses.fetched;
-        let is_needed = |slot: &Slot| {
-            view.joiners(*slot).contains(&self.local.id())
-                && view.sources(*slot).contains(&peer)
-                && lock(fetched).get(slot) != Some(&view.epoch())
+        let tables = view.tables();
+        // The tables whose part of a slot comes from this peer.
+        let tables_from_peer = |slot: Slot| {
+            let is_from_peer =
+                |table: &TableLayouts<'_>| table.is_joining(self.local.id(), slot) && view.sources(table, slot).contains(&peer);
+            Vec::from_iter((0..tables.len()).filter(|&table| is_from_peer(&tables[table])).map(|table| (slot, table)))
         };
+        let is_needed = |slot: &Slot| tables_from_peer(*slot).iter().any(|part| lock(fetched).get(part) != Some(&view.epoch()));
         let mut needed = Vec::from_iter(slots.iter().copied().filter(is_needed));
         while !needed.is_empty() {
             let call = Call::new(wire::EVICTABLE, wire::encode(&CacheRequest::Uses(needed.clone())), self.local.options.read_deadline);
@@ -196,7 +215,7 @@ impl StateExchange {
             for (report, tags) in uses.reports {
                 self.store.record_uses(report, &tags.into_tags());
             }
-            lock(fetched).extend(needed.drain(..uses.slots).map(|slot| (slot, view.epoch())));
+            lock(fetched).extend(needed.drain(..uses.slots).flat_map(tables_from_peer).map(|part| (part, view.epoch())));
         }
         Ok(())
     }

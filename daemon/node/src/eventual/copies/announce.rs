@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering, fence};
 use std::sync::{Arc, Mutex};
 
 use isochrone_gossip::{Channel, ChannelSender, PeerBytes, PeerIdentity};
-use isochrone_ident::{Hlc, NodeId, Slot, Version, lock};
+use isochrone_ident::{Hlc, Kind, NodeId, Slot, Version, lock};
 use isochrone_placement::SlotSet;
 use isochrone_replica::{CopyHeartbeat, CopyTicket, KeyHash, Opening, Position, Source};
 use isochrone_store::Changed;
@@ -16,11 +16,12 @@ use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::cache::CopiedKey;
+use crate::cluster::format::REMOTE_CACHING;
 use crate::cluster::local::stopped;
 use crate::eventual::read::ReadPath;
 use crate::wire::error::ExchangeError;
 use crate::wire::frames::FrameQueue;
-use crate::wire::{self, CopyStreamRequest, CopyStreamResponse};
+use crate::wire::{self, CopyStreamRequest, CopyStreamResponse, PartialWatermarks};
 
 /// The maximum number of invalidations in one frame. Each takes about 40 bytes.
 const FRAME_MAX: usize = 256;
@@ -29,6 +30,8 @@ const FRAME_MAX: usize = 256;
 enum QueuedMessage {
     Changed(Position, KeyHash, Version),
     Heartbeat(CopyHeartbeat),
+    /// A rarer message. It is boxed to keep the queues small.
+    Other(Box<CopyStreamResponse>),
 }
 
 /// A daemon that holds copies.
@@ -59,7 +62,9 @@ pub(crate) struct CopyAnnouncer {
 
 impl CopyAnnouncer {
     /// Announces a commit that has become visible. The committer calls this before it acknowledges the commit.
-    pub(crate) fn announce(&self, changed: &[Changed]) {
+    ///
+    /// `served_under` returns the view's `served_fingerprint`, if this daemon may issue a ticket for the changed key.
+    pub(crate) fn announce(&self, changed: &[Changed], served_under: impl Fn(&Changed) -> Option<u64>) {
         // Pairs with the fence in `subscribe`: either this sees the subscriber, or the subscriber's later reads see the commit.
         fence(Ordering::SeqCst);
         if self.count.load(Ordering::Relaxed) == 0 {
@@ -72,6 +77,14 @@ impl CopyAnnouncer {
             subscribers.retain(|_, subscriber| {
                 !subscriber.slots.contains(change.slot) || subscriber.enqueue(*hash.get_or_insert_with(|| name.hash()), change.version)
             });
+            if let Some((writer, hash)) = subscribers.get(&change.version.node).zip(hash)
+                && change.kind == Kind::Value
+                && !change.removed
+                && writer.slots.contains(change.slot)
+                && served_under(change) == Some(writer.served_fingerprint)
+            {
+                writer.offer(CopyStreamResponse::Stored(hash, change.version, writer.source.ticket(change.version.hlc)));
+            }
         }
         self.count.store(subscribers.len(), Ordering::Relaxed);
     }
@@ -128,14 +141,28 @@ impl CopyAnnouncer {
     }
 
     /// Queues a heartbeat after all announced changes. Returns `false` if the stream has ended.
-    fn queue_heartbeat(&self, peer: NodeId, opening: Opening, watermark: Hlc) -> bool {
+    fn queue_heartbeat(&self, peer: NodeId, opening: Opening, watermark: Hlc, partial: Option<PartialWatermarks>) -> bool {
         let subscribers = lock(&self.subscribers);
-        let subscriber = subscribers.get(&peer).filter(|there| there.opening == opening);
-        subscriber.is_some_and(|there| there.queue.try_send(QueuedMessage::Heartbeat(there.source.heartbeat(watermark))).is_ok())
+        let Some(subscriber) = subscribers.get(&peer).filter(|there| there.opening == opening) else { return false };
+        let heartbeat = subscriber.source.heartbeat(watermark);
+        if subscriber.queue.try_send(QueuedMessage::Heartbeat(heartbeat)).is_err() {
+            return false;
+        }
+        if let Some(partial) = partial {
+            subscriber.offer(CopyStreamResponse::Partial(PartialWatermarks { position: heartbeat.position, ..partial }));
+        }
+        true
     }
 }
 
 impl CopySubscriber {
+    /// Queues a message that only saves the subscriber a round trip. It leaves half of the queue to those that it must get.
+    fn offer(&self, message: CopyStreamResponse) {
+        if self.queue.capacity() > self.queue.max_capacity() / 2 {
+            let _ = self.queue.try_send(QueuedMessage::Other(Box::new(message)));
+        }
+    }
+
     /// Queues an invalidation. Returns `false` if the queue is full, which ends the stream.
     fn enqueue(&mut self, key: KeyHash, version: Version) -> bool {
         let position = self.source.invalidate();
@@ -211,8 +238,9 @@ impl AnnouncingStream<'_> {
     /// Queues a heartbeat. The watermark is read before the view, so if the served slots changed before that read, the stream ends.
     fn queue_heartbeat(&self) -> bool {
         let watermark = self.context.watermarks.current_through();
+        let partial = if self.context.local.has_format(REMOTE_CACHING) { self.context.watermarks.partial() } else { None };
         self.context.local.view.load().served_fingerprint() == self.served_fingerprint
-            && self.context.copies.announcer.queue_heartbeat(self.peer, self.opening, watermark)
+            && self.context.copies.announcer.queue_heartbeat(self.peer, self.opening, watermark, partial)
     }
 
     /// Handles a request for more slots. Returns `false` to end the stream.
@@ -232,6 +260,7 @@ impl AnnouncingStream<'_> {
                     messages.push(CopyStreamResponse::Changed { first, keys: vec![(key, version)] })
                 }
                 (QueuedMessage::Heartbeat(heartbeat), _) => messages.push(CopyStreamResponse::Heartbeat(heartbeat)),
+                (QueuedMessage::Other(message), _) => messages.push(*message),
             }
         }
         for one in &messages {
@@ -278,11 +307,11 @@ mod tests {
         let (holder, mut items) = subscriber(1, 8);
         assert!(announcer.subscribe(HOLDER, holder, 1).is_ok());
         let (slot, other) = (Slot::of_hash(1), Slot::of_hash(2));
-        announcer.announce(&[changed(slot)]);
+        announcer.announce(&[changed(slot)], |_| None);
         assert_eq!(position(&announcer, 1, slot), Some(0));
-        announcer.announce(&[changed(slot), changed(other), changed(slot)]);
+        announcer.announce(&[changed(slot), changed(other), changed(slot)], |_| None);
         assert_eq!(position(&announcer, 1, slot), Some(2));
-        assert!(announcer.queue_heartbeat(HOLDER, Opening(1), Hlc(9)));
+        assert!(announcer.queue_heartbeat(HOLDER, Opening(1), Hlc(9), None));
         let kinds: Vec<_> = std::iter::from_fn(|| items.try_recv().ok()).map(|item| matches!(item, QueuedMessage::Heartbeat(_))).collect();
         assert_eq!(kinds, [false, false, true], "a heartbeat follows the changes that it covers");
     }
@@ -294,10 +323,10 @@ mod tests {
         assert!(announcer.subscribe(HOLDER, holder, 1).is_ok());
         let slot = Slot::of_hash(1);
         assert!(position(&announcer, 1, slot).is_some());
-        announcer.announce(&[changed(slot), changed(slot), changed(slot)]);
+        announcer.announce(&[changed(slot), changed(slot), changed(slot)], |_| None);
         assert_eq!((announcer.len(), position(&announcer, 1, slot)), (0, None));
         assert_eq!(std::iter::from_fn(|| items.try_recv().ok()).count(), 2);
-        assert!(items.is_closed() && !announcer.queue_heartbeat(HOLDER, Opening(1), Hlc(9)));
+        assert!(items.is_closed() && !announcer.queue_heartbeat(HOLDER, Opening(1), Hlc(9), None));
     }
 
     #[test]

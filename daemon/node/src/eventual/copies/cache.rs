@@ -4,10 +4,11 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 use std::sync::{Arc, Mutex};
 
+use arc_swap::ArcSwapOption;
 use foldhash::SharedSeed;
 use foldhash::quality::SeedableRandomState;
-use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, lock};
-use isochrone_replica::{CopyHeartbeat, CopyTicket, KeyHash, Opening, Position, Record};
+use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, Version, lock};
+use isochrone_replica::{CopyHeartbeat, CopyTicket, Horizon, KeyHash, Opening, Position, Record};
 use moka::sync::Cache;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -17,7 +18,7 @@ const STRIPES: usize = 64;
 const SHORT_BYTES_MAX: usize = 256;
 /// A copy's overhead in addition to its key and value: the record, reference counts, moka's tables and queues, and allocator rounding. The
 /// store's memory tier measured 520 bytes per record. A copy adds a ticket and one more allocation.
-const ENTRY_OVERHEAD_BYTES: usize = 640;
+pub(super) const ENTRY_OVERHEAD_BYTES: usize = 640;
 
 /// A key's name, borrowed.
 #[derive(Debug, Clone, Copy)]
@@ -51,11 +52,27 @@ pub(crate) struct StreamState {
     is_live: AtomicBool,
     position: AtomicU64,
     watermark: AtomicU64,
+    partial: ArcSwapOption<PartialHeartbeat>,
+}
+
+/// The replica's last watermarks for each member, from a time when some of them lagged.
+#[derive(Debug)]
+pub(super) struct PartialHeartbeat {
+    pub(super) position: Position,
+    pub(super) horizon: Horizon,
+    /// The watermark for namespaces with write leases (E15).
+    pub(super) leased: Hlc,
 }
 
 impl StreamState {
     pub(crate) fn new(opening: Opening) -> Self {
-        Self { opening, is_live: AtomicBool::new(true), position: AtomicU64::new(0), watermark: AtomicU64::new(0) }
+        Self {
+            opening,
+            is_live: AtomicBool::new(true),
+            position: AtomicU64::new(0),
+            watermark: AtomicU64::new(0),
+            partial: ArcSwapOption::empty(),
+        }
     }
 
     /// The last heartbeat. A concurrent update may pair the newer position with the older watermark. That is safe, because the older
@@ -74,6 +91,11 @@ impl StreamState {
     pub(crate) fn on_heartbeat(&self, heartbeat: CopyHeartbeat) {
         self.position.store(heartbeat.position.0, Ordering::Release);
         self.watermark.store(heartbeat.shown.0, Ordering::Release);
+    }
+
+    /// Like [`Self::on_heartbeat`].
+    pub(super) fn on_partial(&self, partial: PartialHeartbeat) {
+        self.partial.store(Some(Arc::new(partial)));
     }
 
     pub(crate) fn is_live(&self) -> bool {
@@ -97,6 +119,8 @@ pub(crate) struct ReadCopy {
     /// The replica.
     pub(crate) from: NodeId,
     ticket: CopyTicket,
+    /// If it came with the response to a forwarded write, the replica's clock in that response (R3).
+    pub(super) written_at: Option<Hlc>,
     stream_state: Arc<StreamState>,
     /// Set before the next heartbeat is published, so a reader that still holds the copy cannot take that heartbeat as proof of freshness.
     is_outdated: AtomicBool,
@@ -115,6 +139,12 @@ impl ReadCopy {
     pub(crate) fn watermark(&self) -> Option<Hlc> {
         let watermark = self.ticket.shown_by(self.stream_state.heartbeat());
         (!self.is_outdated.load(Ordering::Acquire)).then_some(watermark)
+    }
+
+    /// The watermarks of each member that hold for this copy, if the replica has sent any.
+    pub(super) fn partial_heartbeat(&self) -> Option<Arc<PartialHeartbeat>> {
+        let partial = self.stream_state.partial.load_full()?;
+        (partial.position >= self.ticket.position && !self.is_outdated.load(Ordering::Acquire)).then_some(partial)
     }
 
     /// Whether the copy's invalidation stream is active.
@@ -139,7 +169,7 @@ pub(crate) struct AnnouncedWrite {
     pub(crate) from: NodeId,
     pub(crate) opening: Opening,
     pub(crate) position: Position,
-    pub(crate) version: isochrone_ident::Version,
+    pub(crate) version: Version,
 }
 
 /// A snapshot of a stripe's count of local commits, taken before the local store is read.
@@ -177,11 +207,18 @@ impl CopyCache {
         self.cache.get(&name.hash()).filter(|copy| copy.matches_key(name))
     }
 
-    /// Must be called before the local store is read for a copy.
-    pub(crate) fn own_ticket(&self, hash: KeyHash) -> OwnTicket {
-        self.in_use.store(true, Ordering::Relaxed);
+    /// From here on, local commits invalidate.
+    pub(super) fn begin_use(&self) {
+        if !self.in_use.load(Ordering::Relaxed) {
+            self.in_use.store(true, Ordering::Relaxed);
+        }
         // Pairs with the fence in `is_in_use`: either that commit sees that copies are in use, or the following read sees the commit.
         fence(Ordering::SeqCst);
+    }
+
+    /// Must be called before the local store is read for a copy.
+    pub(crate) fn own_ticket(&self, hash: KeyHash) -> OwnTicket {
+        self.begin_use();
         let stripe = usize::try_from(hash.0 % STRIPES as u64).unwrap_or(0);
         OwnTicket { stripe, commits: *lock(&self.own[stripe]) }
     }
@@ -198,13 +235,12 @@ impl CopyCache {
         }
     }
 
-    /// Invalidates a key's copy after a local write, because a copy includes the local state.
-    pub(crate) fn own_changed(&self, name: &CopiedKey<'_>) {
-        let hash = name.hash();
+    /// Invalidates a key's copy after a local write, because a copy includes the local state. It stays if `is_kept` holds for its version.
+    pub(crate) fn own_changed(&self, hash: KeyHash, is_kept: impl FnOnce(Version) -> bool) {
         let stripe = usize::try_from(hash.0 % STRIPES as u64).unwrap_or(0);
         let mut commits = lock(&self.own[stripe]);
         *commits += 1;
-        self.drop_if(hash, |_| true);
+        self.drop_if(hash, |copy| !copy.record.as_ref().is_some_and(|record| is_kept(record.version)));
     }
 
     /// Whether local commits must invalidate copies.
@@ -246,6 +282,7 @@ pub(crate) struct NewCopy<'a> {
     pub(crate) record: Option<Record>,
     pub(crate) from: NodeId,
     pub(crate) ticket: CopyTicket,
+    pub(crate) written_at: Option<Hlc>,
 }
 
 impl NewCopy<'_> {
@@ -258,6 +295,7 @@ impl NewCopy<'_> {
             record: self.record,
             from: self.from,
             ticket: self.ticket,
+            written_at: self.written_at,
             stream_state,
             is_outdated: AtomicBool::new(false),
         }
@@ -312,7 +350,8 @@ mod tests {
         fn new_copy(&self, bytes: usize) -> ReadCopy {
             let value = bytes::Bytes::from(vec![0; bytes]);
             let record = Some(Record::live(version(5), Live { value, content_type: None, expires_at: None }));
-            NewCopy { name: self.name(), key: &self.key, record, from: R, ticket: ticket(3) }.into_copy(Arc::clone(&self.stream_state))
+            NewCopy { name: self.name(), key: &self.key, record, from: R, ticket: ticket(3), written_at: None }
+                .into_copy(Arc::clone(&self.stream_state))
         }
 
         fn insert(&self, own: OwnTicket, bytes: usize) -> bool {
@@ -338,10 +377,10 @@ mod tests {
     fn e10_a_copy_that_races_with_a_local_commit_is_not_kept() {
         let bench = Bench::new();
         let before = bench.cache.own_ticket(bench.name().hash());
-        bench.cache.own_changed(&bench.name());
+        bench.cache.own_changed(bench.name().hash(), |_| false);
         assert!(!bench.insert(before, 1));
         assert!(bench.insert(bench.cache.own_ticket(bench.name().hash()), 1));
-        bench.cache.own_changed(&bench.name());
+        bench.cache.own_changed(bench.name().hash(), |_| false);
         assert!(bench.cache.copy_of(&bench.name()).is_none(), "a local write invalidates the copy");
     }
 

@@ -8,19 +8,20 @@ use std::time::Duration;
 use isochrone_gossip::{ChannelSender, PeerBytes, Traffic};
 use isochrone_ident::{Hlc, NodeId, Slot, Version, lock};
 use isochrone_placement::SlotSet;
-use isochrone_replica::{CopyHeartbeat, KeyHash, Opening, Position, Streams};
+use isochrone_replica::{CopyHeartbeat, Horizon, KeyHash, Opening, Position, Record, ReportedWatermarks, Streams};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::Instant;
 
 use super::CopyMeters;
-use super::cache::{AnnouncedWrite, CopyCache, NewCopy, OwnTicket, StreamState};
+use super::cache::{AnnouncedWrite, CopyCache, NewCopy, OwnTicket, PartialHeartbeat, StreamState};
 use super::recent::RecentAnnouncements;
 use crate::cluster::peers::wait_for_peer;
 use crate::eventual::read::ReadPath;
+use crate::options::Mutation;
 use crate::wire::error::ExchangeError;
 use crate::wire::frames::FrameQueue;
-use crate::wire::{self, CopyRequest, CopyStreamRequest, CopyStreamResponse};
+use crate::wire::{self, CopyRequest, CopyStreamRequest, CopyStreamResponse, PartialWatermarks};
 
 /// A stream is considered broken after this many heartbeat intervals without a message.
 const TIMEOUT_HEARTBEATS: u32 = 20;
@@ -89,6 +90,11 @@ impl CopyHolder {
         let Some(stream_state) = stream_state.filter(|_| !is_checked || may_keep()) else { return false };
         cache.insert(hash, own, new_copy.into_copy(stream_state));
         true
+    }
+
+    /// Whether a later write of the key was announced recently.
+    pub(super) fn has_heard_of_later(&self, key: KeyHash, record: &Record) -> bool {
+        self.announced.is_missing_in(key, Some(record))
     }
 
     /// The time up to which all copies reflect every daemon's writes. `None` if there are no copies.
@@ -283,6 +289,14 @@ impl FollowedStream<'_> {
         match wire::read(bytes).map_err(|error| FollowEnd::Broken(error.to_string()))? {
             CopyStreamResponse::Changed { first, keys } => self.changed(first, &keys),
             CopyStreamResponse::Heartbeat(heartbeat) => self.on_heartbeat(heartbeat),
+            CopyStreamResponse::Partial(partial) => {
+                self.on_partial(&partial);
+                Ok(())
+            }
+            CopyStreamResponse::Stored(key, version, ticket) => {
+                self.context.confirm_own_write(self.replica, key, version, ticket);
+                Ok(())
+            }
             CopyStreamResponse::Overflowed => {
                 Err(FollowEnd::Broken("the replica's invalidation queue overflowed (`copies.queue`)".to_owned()))
             }
@@ -301,12 +315,32 @@ impl FollowedStream<'_> {
                 .invalidated(self.replica, self.stream_state.opening, key, position)
                 .map_err(|gap| FollowEnd::Broken(gap.to_string()))?;
             holder.announced.record(key, version);
+            copies.recent.drop_write(key, |own| own >= version);
+            if !self.context.local.options.has_planted_bug(Mutation::JoinOutdatedFetch) {
+                copies.fetches.invalidate(key);
+            }
             if copies.cache.drop_if(key, |copy| copy.is_outdated_by(&write)) {
                 CopyMeters::add(&copies.meters.invalidated);
             }
             position = position.next();
         }
         Ok(())
+    }
+
+    /// It follows a heartbeat, so no invalidation before it is missing.
+    fn on_partial(&self, partial: &PartialWatermarks) {
+        let view = self.context.local.view.load();
+        if partial.view != view.fingerprint() {
+            return;
+        }
+        let mut horizon = Horizon::default();
+        horizon.set_members(view.members.keys().copied());
+        horizon.set_departed(view.removed.iter().copied());
+        for &member in view.members.keys() {
+            let sent_through = partial.lagging.iter().find(|(node, _)| *node == member).map_or(partial.others, |(_, through)| *through);
+            horizon.hear(member, ReportedWatermarks { sent_through, stable_through: Hlc::ZERO });
+        }
+        self.stream_state.on_partial(PartialHeartbeat { position: partial.position, horizon, leased: partial.leased });
     }
 
     fn on_heartbeat(&self, heartbeat: CopyHeartbeat) -> Result<(), FollowEnd> {

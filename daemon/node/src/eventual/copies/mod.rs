@@ -19,16 +19,20 @@
 //! - **A copy with an active stream is served immediately.** If the stream is broken, a replica is queried first. If none responds, the
 //!   copy is served with its growing age, up to the namespace's `max_staleness`.
 //! - **Local writes** stay in this daemon's store until every replica has them, and are merged into a new copy. A local commit drops the
-//!   key's copy.
+//!   key's copy, and [becomes the next one](own_writes). Concurrent misses [share a fetch](fetches).
 //! - **Sessions (E9).** A copy may serve a session only if it reflects everything that the session has seen of other daemons. Any daemon
 //!   may have pruned stable writes from the token, but those are never later than the stable time that this daemon has promised. So this
-//!   daemon promises no more than its copies reflect, and serves no copy that reflects less than it has promised.
+//!   daemon promises no more than its copies reflect, and serves no token from a copy that reflects less than that.
+//! - **An absent member** stops the replica's watermark. The replica then also sends the watermarks of the other members, so that its copies
+//!   still serve the sessions that have seen only their writes.
 //! - **Limits.** Copies take at most `copies.bytes`. A subscription has one bit per slot. A daemon follows one stream per peer, and serves
 //!   at most `copies.subscribers_max`. `copies.queue` limits both a subscriber's queue and the invalidations remembered per stream.
 
 mod announce;
 mod cache;
+mod fetches;
 mod follow;
+mod own_writes;
 mod recent;
 mod serve;
 
@@ -36,19 +40,27 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use isochrone_command::admin::{CopiesView, CopyStream};
-use isochrone_ident::{Hlc, NodeId, Slot, lock};
+use isochrone_ident::{Hlc, Kind, NodeId, Slot, Version, lock};
 use isochrone_replica::{CopyTicket, Opening, Position, copy_age_ms};
 use isochrone_store::Changed;
 use metrics::{Unit, describe_counter, describe_gauge};
 use tokio::sync::{Notify, watch};
 
+use crate::cluster::format::REMOTE_CACHING;
 use crate::eventual::read::ReadPath;
 use crate::options::CopyOptions;
 use announce::CopyAnnouncer;
 pub(crate) use cache::CopiedKey;
 use cache::CopyCache;
+pub(crate) use fetches::FetchResult;
+use fetches::SharedFetches;
 use follow::CopyHolder;
 pub(crate) use follow::follow_all;
+use own_writes::RecentStates;
+pub(crate) use serve::{CopiedState, CopyNeeds};
+
+/// One in this many bytes of `copies.bytes` is for states that are no copies yet.
+const RECENT_SHARE: u64 = 16;
 
 /// Counters for the read path. They are published to the metrics recorder periodically.
 #[derive(Default)]
@@ -79,6 +91,8 @@ impl CopyMeters {
 /// This daemon's state as a holder of read copies, and as a source of invalidations.
 pub(crate) struct ReadCopies {
     cache: CopyCache,
+    recent: RecentStates,
+    fetches: SharedFetches,
     holder: Mutex<CopyHolder>,
     /// Changes when copies of more slots, or of more replicas, are wanted.
     wanted: watch::Sender<()>,
@@ -93,7 +107,9 @@ impl ReadCopies {
     /// Starts without copies or subscribers.
     pub(crate) fn new(options: CopyOptions, incarnation: u64, seed: u64) -> Self {
         Self {
-            cache: CopyCache::new(options.bytes, seed),
+            cache: CopyCache::new(options.bytes - options.bytes / RECENT_SHARE, seed),
+            recent: RecentStates::new(options.bytes / RECENT_SHARE, seed),
+            fetches: SharedFetches::default(),
             holder: Mutex::new(CopyHolder::new(options.queue, incarnation)),
             wanted: watch::Sender::new(()),
             announcer: CopyAnnouncer::default(),
@@ -106,21 +122,25 @@ impl ReadCopies {
     /// Drops all copies of a namespace.
     pub(crate) fn drop_namespace(&self, ns: &isochrone_ident::Namespace) {
         self.cache.drop_namespace(ns);
+        self.recent.drop_namespace(ns);
     }
 
-    /// Handles a commit of the local store.
-    pub(crate) fn committed(&self, changed: &[Changed]) {
-        self.announcer.announce(changed);
-        self.committed.notify_waiters();
-        for change in changed {
-            self.written_here(&CopiedKey { ns: &change.ns, kind: change.kind, key: change.key.as_bytes() });
-        }
+    /// Drops what is known of a key that has changed.
+    pub(crate) fn invalidate(&self, name: &CopiedKey<'_>) {
+        self.drop_unless(name, |_| false);
     }
 
-    /// Drops a key's copy, which would hide a new state in the local store.
-    pub(crate) fn written_here(&self, name: &CopiedKey<'_>) {
+    /// Drops what would hide a new state in the local store. A copy of that very write stays.
+    pub(crate) fn stored_here(&self, name: &CopiedKey<'_>, version: Version) {
+        self.drop_unless(name, |known| name.kind == Kind::Value && known == version);
+    }
+
+    fn drop_unless(&self, name: &CopiedKey<'_>, is_kept: impl Fn(Version) -> bool) {
         if self.cache.is_in_use() {
-            self.cache.own_changed(name);
+            let hash = name.hash();
+            self.fetches.invalidate(hash);
+            self.recent.drop_write(hash, &is_kept);
+            self.cache.own_changed(hash, &is_kept);
         }
     }
 
@@ -156,6 +176,19 @@ impl ReadCopies {
 }
 
 impl ReadPath {
+    /// Handles a commit of the local store.
+    pub(crate) fn committed(&self, changed: &[Changed]) {
+        self.copies.announcer.announce(changed, |change| {
+            let view = self.local.view.load();
+            let is_served = self.local.has_format(REMOTE_CACHING) && view.is_full(self.local.id(), &change.ns, change.slot);
+            is_served.then(|| view.served_fingerprint())
+        });
+        self.copies.committed.notify_waiters();
+        for change in changed {
+            self.copies.stored_here(&CopiedKey { ns: &change.ns, kind: change.kind, key: change.key.as_bytes() }, change.version);
+        }
+    }
+
     /// The operator's report on the copies held here.
     pub(crate) fn copies_view(&self) -> CopiesView {
         let (copies, view) = (&self.copies, self.local.view.load_full());

@@ -22,7 +22,7 @@ impl AntiEntropy {
             copies: self.reads.copies_view(),
             under_replicated_keys: self.under_replicated_keys(),
             stable_lag_ms,
-            age_ms: self.watermarks.age_ms(),
+            age_ms: isochrone_replica::copy_age_ms(self.watermarks.current_through(), self.local.now()),
             away: self.unreachable_members(),
             ..ReplicationReport::default()
         }
@@ -104,7 +104,8 @@ impl AntiEntropy {
             return 0;
         }
         let keys = |slot: Slot| {
-            let mut replicas = view.placement.eventual.read_set(slot);
+            let layouts = view.layouts().filter(|layout| layout.holders(slot).any(|node| node == self.local.id()));
+            let mut replicas = layouts.flat_map(|layout| layout.readers(slot));
             let is_short = replicas.any(|node| gone.get(&node).copied().unwrap_or(true));
             if is_short && self.holds(None, slot) { self.store.slot_totals(slot).keys } else { 0 }
         };

@@ -22,6 +22,7 @@ use isochrone_store::internal::ReplicaStore;
 use isochrone_store::{Committed, Durability, KeptAnswer, Placed, RequestKey, Write, WriteError, WriteSet};
 use tokio::time::Instant;
 
+use super::copies::CopiedState;
 use super::find::{KeyLookup, join};
 use super::write::IdempotencyRecord;
 use super::write::refusal_of;
@@ -62,20 +63,36 @@ enum ChangeOutcome {
     Counted,
 }
 
+/// What is known of the replicas' state of a key that was changed.
+enum ReplicaState {
+    /// It was merged before the change, so the resulting state is complete.
+    Merged,
+    Recent(Option<Record>),
+    Unknown,
+}
+
 impl WritePath {
     /// Changes a counter, set, map or register in an eventual namespace.
     pub(crate) async fn write_typed(self: &Arc<Self>, command: TypedWrite) -> Result<TypedWritten, Refusal> {
         let session = self.sessions.session_of(command.session.as_ref().map(SessionToken::as_str))?;
         let view = self.local.view.load_full();
+        self.leases.await_first(&view, &command.ns).await;
         let evictable = self.check_write(&view, &command.ns, &command.key, command.level)?;
         self.follow_session(&session)?;
         let deadline = self.write_deadline(command.deadline);
         let level = command.level;
+        // A cache must not build on a state whose eviction may have been collected, any more than a session may read one (C2).
+        let has_token = command.session.is_some() || evictable;
         let pending = self.prepare_change(&view, command, evictable, &session)?;
         let Some(spec) = view.namespace(&pending.ns) else { return Err(Refusal::NoSuchNamespace(pending.ns)) };
         let PendingChange { ns, kind, key, slot, .. } = &pending;
-        let wanted = KeyLookup { spec, slot: *slot, ns, kind: *kind, key, session: &session, deadline };
-        let observed = self.observe_for(&view, &wanted, &pending, level).await?;
+        let wanted = KeyLookup { spec, slot: *slot, ns, kind: *kind, key, session: &session, has_token, deadline };
+        let is_remote_increment = *kind == Kind::Counter
+            && level == Level::Local
+            && !convert::needs_observed_state(&pending.change)
+            && !view.reads_here(spec, *slot);
+        let recent = if is_remote_increment { self.reads.recent_counter(&wanted) } else { None };
+        let observed = self.observe_for(&view, &wanted, &pending, level, recent.as_ref()).await?;
         // A response that showed more than this daemon stores would hide from its client that the write began the key again (C2).
         let is_whole = observed.is_some() || self.is_remote_cache(&view, &wanted, &pending);
         let ended = self.apply_change(&view, &wanted, &pending, observed).await?;
@@ -86,7 +103,15 @@ impl WritePath {
             };
             self.confirm(&view, &wanted, logged).await?;
         }
-        self.typed_written(&view, &pending, (ended, is_whole), level, session.clone(), deadline).await
+        if is_remote_increment {
+            self.reads.refresh_counter(ns, key);
+        }
+        let replicas = match recent {
+            _ if is_whole => ReplicaState::Merged,
+            Some(recent) => ReplicaState::Recent(recent.record),
+            None => ReplicaState::Unknown,
+        };
+        self.typed_written(&view, &pending, (ended, replicas), level, session.clone(), deadline).await
     }
 
     fn prepare_change(
@@ -135,6 +160,7 @@ impl WritePath {
         wanted: &KeyLookup<'_>,
         pending: &PendingChange,
         level: Level,
+        recent: Option<&CopiedState>,
     ) -> Result<Option<Record>, Refusal> {
         let is_remote_cache = self.is_remote_cache(view, wanted, pending);
         if convert::needs_observed_state(&pending.change) {
@@ -151,7 +177,10 @@ impl WritePath {
         }
         let wanted = KeyLookup { deadline: wanted.deadline.min(Instant::now() + SESSION_WAIT_MAX), ..*wanted };
         // A partitioned region still accepts the change (E5), and responds with what it knows.
-        let observed = self.observe(view, &wanted, level).await.ok().flatten();
+        let observed = match recent {
+            Some(recent) => recent.record.clone(),
+            None => self.observe(view, &wanted, level).await.ok().flatten(),
+        };
         if is_remote_cache {
             self.drop_evicted_leftover(&wanted, observed.as_ref()).await?;
         }
@@ -293,7 +322,7 @@ impl WritePath {
         &self,
         view: &ClusterView,
         pending: &PendingChange,
-        (ended, is_whole): (ChangeOutcome, bool),
+        (ended, replicas): (ChangeOutcome, ReplicaState),
         level: Level,
         mut session: Session,
         deadline: Instant,
@@ -305,10 +334,10 @@ impl WritePath {
             }
             ChangeOutcome::Made(committed) => (committed.outcomes.into_iter().next_back().and_then(|outcome| outcome.state), None, false),
         };
-        let record = match state {
-            // A replica's state was merged before the change, so the resulting state is complete.
-            Some(state) if is_whole => Some(state),
-            state => self.state_after_change(view, pending, state, deadline).await?,
+        let record = match (state, replicas) {
+            (Some(state), ReplicaState::Merged) => Some(state),
+            (Some(state), ReplicaState::Recent(recent)) => join(Some(state), recent),
+            (state, _) => self.state_after_change(view, pending, state, deadline).await?,
         };
         if let Some((version, _)) = first {
             session.note(version.node, version.hlc);
@@ -330,7 +359,7 @@ impl WritePath {
     ) -> Result<Option<Record>, Refusal> {
         let Some(spec) = view.namespace(&pending.ns) else { return Ok(state) };
         let PendingChange { ns, kind, key, slot, .. } = pending;
-        let wanted = KeyLookup { spec, slot: *slot, ns, kind: *kind, key, session: &Session::default(), deadline };
+        let wanted = KeyLookup { spec, slot: *slot, ns, kind: *kind, key, session: &Session::default(), has_token: true, deadline };
         if view.reads_here(spec, *slot) {
             return if state.is_some() { Ok(state) } else { self.reads.own_record(&wanted) };
         }

@@ -1,0 +1,43 @@
+//! The operator of a run on nine regions, who keeps changing where the built-in namespaces are placed (P8).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use isochrone_edge::{ApplyRequest, Operator};
+use isochrone_node::Node;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use crate::shared::{Shared, Stage, lock};
+
+/// Shorter than some moves, so that a change can arrive during one.
+const CHANGE_INTERVAL: Duration = Duration::from_secs(3);
+
+const POLICIES: [&str; 6] = [
+    "",
+    "replicas = 5",
+    "replicas_per_region = 1",
+    "follow_traffic = true",
+    r#"regions = ["eu-west", "eu-central", "eu-north"]"#,
+    r#"regions = ["us-east", "us-west", "sa-east", "ap-northeast"]"#,
+];
+/// It has the three replicas that the checks expect. It differs from all others, so no earlier change can be applied after it.
+const LAST_POLICY: &str = r#"regions = ["us-east", "eu-west", "ap-south", "ap-southeast"]"#;
+
+/// Runs at one daemon.
+pub(crate) async fn run(shared: Arc<Shared>, node: Node, incarnation: u64) {
+    let mut rng = StdRng::seed_from_u64(shared.seed ^ incarnation ^ 0x90_11c1);
+    while *lock(&shared.changes_policies) {
+        tokio::time::sleep(CHANGE_INTERVAL).await;
+        let policies = match shared.stage() {
+            Stage::Boot => continue,
+            Stage::Work => [(); 2].map(|()| POLICIES[rng.random_range(0..POLICIES.len())]),
+            Stage::Heal | Stage::Verify(_) => [LAST_POLICY; 2],
+        };
+        let table = |(name, policy)| format!("\n[[namespace]]\nname = \"{name}\"\nmode = \"eventual\"\n{policy}\n");
+        let text = shared.cluster_file.clone() + &String::from_iter(["cache", "data"].into_iter().zip(policies).map(table));
+        let applied = node.apply(ApplyRequest { text, dry_run: false, expected_revision: None }).await;
+        shared.note(format_args!("applies {policies:?}: {:?}", applied.as_ref().map(|applied| applied.revision)));
+        *lock(&shared.changes_policies) = applied.is_err() || policies[0] != LAST_POLICY;
+    }
+}
