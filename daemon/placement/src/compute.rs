@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use isochrone_ident::{SLOTS, Slot};
 
 use crate::latency::{Goal, RegionDistances};
-use crate::region_choice::{Earlier, RegionChoice};
+use crate::region_choice::{Earlier, READ_REPLICAS, RegionChoice};
 use crate::topology::CandidateTopology;
 use crate::{Candidate, Demand, Policy, RegionWeights, RoundTrips, SlotTable, WIDTH_MAX};
 
@@ -170,14 +170,28 @@ impl<'a> TableInputs<'a> {
             }
             let chosen = chosen_regions.get(slot.index()).map_or(&[][..], Vec::as_slice);
             let ranking = topology.rank(slot, depth, kept);
+            let first_cell = cells.len();
             for contender in if each > 1 { ranking.pick_regions(depth / each, each, chosen) } else { ranking.pick(depth, chosen) } {
                 if !kept.contains(&contender.site()) {
                     topology.assign(contender.site());
                 }
                 cells.push(topology.member_of(contender.site()));
             }
+            if let Earlier::Kept(table) = earlier {
+                let before = table.replicas(slot).map(|node| topology.site_of(node).map(|site| topology.member_of(site)));
+                restore_positions(&mut cells[first_cell..first_cell + depth.min(READ_REPLICAS)], before);
+            }
         }
         cells
+    }
+}
+
+/// Puts the replicas that stay where they were `before`. A namespace that uses only the first ones then gets the replacement too.
+fn restore_positions(row: &mut [u16], before: impl Iterator<Item = Option<u16>>) {
+    for (position, member) in before.take(row.len()).enumerate() {
+        if let Some(found) = row.iter().position(|cell| Some(*cell) == member) {
+            row.swap(position, found);
+        }
     }
 }
 

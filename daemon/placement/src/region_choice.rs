@@ -24,7 +24,7 @@ use crate::topology::CandidateTopology;
 /// How many regions a slot chooses from.
 const POOL_MAX: usize = 9;
 /// Only the first replicas of an eventual slot are chosen by latency, so that a namespace with more does not move the others' keys.
-const READ_REPLICAS: usize = 3;
+pub(crate) const READ_REPLICAS: usize = 3;
 /// Fewer replicas cannot be on each continent that has a third of the regions.
 const CONTINENT_REPLICAS_MIN: usize = 3;
 /// The cost of each step down the ranking.

@@ -20,7 +20,9 @@ use crate::scripted;
 #[test]
 fn r3_a_read_waits_for_the_write_at_a_silent_home_until_that_is_declared_dead() {
     let old_values = |mutation, partition_ms: u64| {
-        play(&Plan { cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async move |s| {
+        // A read copy would have the new value.
+        let plan = Plan { cluster_file: CLUSTER_FILE, tune: Some(|options| options.copies.bytes = 0), ..scripted(mutation) };
+        play(&plan, async move |s| {
             s.settle_with_slots().await;
             s.set_delay([0, 2], Duration::from_millis(1));
             pause(10_000).await;

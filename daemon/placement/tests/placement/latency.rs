@@ -137,6 +137,13 @@ fn p7_a_removal_moves_only_the_removed_nodes_replicas() {
                 let repaired = inputs.repaired(&whole);
                 let held = whole.slots_of(candidates[lost].node).count();
                 assert_eq!(lost_and_gained(&whole, &repaired), (held, held));
+                for slot in Slot::all() {
+                    let mut pairs = whole.replicas(slot).zip(repaired.replicas(slot)).take(3);
+                    assert!(
+                        pairs.all(|(old, new)| old == new || old == candidates[lost].node),
+                        "{goal:?} {width}: {slot} changed its order"
+                    );
+                }
                 assert_eq!(inputs.repaired(&repaired), repaired, "removing a drained node moves nothing");
                 let reviewed = inputs.improved(&repaired).unwrap_or(repaired);
                 // A region's only node has a twentieth more than an equal share as its fair share. An overload of a twentieth moves nothing.

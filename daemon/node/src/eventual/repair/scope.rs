@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use isochrone_config::Retention;
+use isochrone_config::{NamespaceSpec, Retention};
 use isochrone_ident::{Epoch, Namespace, NodeId, Slot};
 use isochrone_replica::SlotDigest;
 use isochrone_store::Store;
@@ -75,6 +75,11 @@ impl RepairScope {
 
     /// Whether there is anything to compare in a slot.
     pub(super) fn is_shared(&self, slot: Slot) -> bool {
-        self.view.namespaces().any(|spec| self.includes(slot, &spec.name))
+        // Most slots fail this first test, which looks up no name.
+        let has_both = |spec: &&NamespaceSpec| {
+            let layout = self.view.layout_of(spec);
+            layout.readers(slot).any(|node| node == self.responder) && layout.holders(slot).any(|node| node == self.requester)
+        };
+        self.view.namespaces().filter(has_both).any(|spec| self.includes(slot, &spec.name))
     }
 }
