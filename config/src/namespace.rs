@@ -72,28 +72,35 @@ declare_settings! {
         },
         "replicas" {
             doc: "The number of daemons that store each key. They are in different regions if there are enough regions. Three replicas \
-                  survive the loss of any one. Defaults to 3, unless replicas_per_region is set. In a strong namespace it is at most 7, and \
-                  cannot be changed.",
+                  survive the loss of any one. Defaults to 3, unless replicas_per_region is set. A strong namespace without \
+                  replicas_per_region rounds an even number up.",
             kind: Kind::Integer { min: 1, max: 32 },
             with: example("3"),
             field replicas: Option<u8>,
         },
         "replicas_per_region" {
-            doc: "How many replicas of an eventual key a region holds. Without replicas, every allowed region holds that many, so 1 puts \
+            doc: "How many replicas of a key a region holds. Without replicas, every allowed region holds that many, so 1 puts \
                   a replica next to every client. With replicas, which must be a multiple of it, each key is in only some regions.",
             kind: Kind::Integer { min: 1, max: 7 },
             with: example("1"),
             field replicas_per_region: Option<u8>,
         },
         "regions" {
-            doc: "The regions that hold the replicas of an eventual namespace. Daemons elsewhere still serve it, and keep read copies and \
-                  undelivered writes. If unset, all regions do.",
+            doc: "The regions that hold the replicas. Daemons elsewhere still serve the namespace, and keep read copies and undelivered \
+                  writes, unless stay_in_regions is set. If unset, all regions do.",
             kind: Kind::List { item: &Kind::Text(Shape::Region), max: 64 },
             with: example("eu-west, eu-central, eu-north"),
             field regions: Option<Vec<Region>>,
         },
+        "stay_in_regions" {
+            doc: "Whether daemons outside the listed regions forward all requests for the namespace, and keep none of its values. It is \
+                  fixed when the namespace is created, and a region with members cannot be taken off the list. Defaults to false.",
+            kind: Kind::Bool,
+            with: example("true"),
+            field stay_in_regions: Option<bool>,
+        },
         "follow_traffic" {
-            doc: "Whether the replicas of an eventual namespace move to the regions that used it in the last day, as far as those have the \
+            doc: "Whether the replicas move to the regions that used it in the last day, as far as those have the \
                   space. Defaults to false.",
             kind: Kind::Bool,
             with: example("true"),
@@ -154,6 +161,7 @@ impl RawNamespace {
             replicas_per_region: self.replicas_per_region,
             is_in_every_region: self.replicas_per_region.is_some() && self.replicas.is_none(),
             follows_traffic: self.follow_traffic == Some(true),
+            stays_in_regions: self.stay_in_regions == Some(true),
         }
     }
 
@@ -163,6 +171,7 @@ impl RawNamespace {
             ("regions", self.regions.is_some()),
             ("replicas_per_region", self.replicas_per_region.is_some()),
             ("follow_traffic", self.follow_traffic.is_some()),
+            ("stay_in_regions", self.stay_in_regions.is_some()),
             ("replicas", self.replicas.is_some_and(|replicas| replicas > REPLICAS_MAX)),
         ];
         settings.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name)
@@ -260,7 +269,7 @@ pub struct NamespaceReplication {
     pub needs_write_lease: bool,
 }
 
-/// Where an eventual namespace's replicas are, apart from their number.
+/// Where a namespace's replicas are, apart from their number.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NamespacePlacement {
@@ -272,9 +281,11 @@ pub struct NamespacePlacement {
     pub is_in_every_region: bool,
     /// `follow_traffic = true`.
     pub follows_traffic: bool,
+    /// `stay_in_regions = true`.
+    pub stays_in_regions: bool,
 }
 
-/// The maximum number of replicas of a strong key, and of a key on the default table.
+/// The maximum number of replicas of a key on the default table.
 pub const REPLICAS_MAX: u8 = 7;
 
 /// The default number of replicas.
@@ -370,9 +381,11 @@ pub(crate) fn namespace_rules(written: &RawNamespace) -> Vec<(&'static str, Stri
     if written.mode == Mode::Strong && written.compress.is_some() {
         violations.push(("compress", "strong writes are never compressed: remove this setting, or use mode \"eventual\"".to_owned()));
     }
-    for field in written.placement_settings().filter(|_| written.mode == Mode::Strong) {
-        let rule = if field == "replicas" { "must be at most 7 in a strong namespace" } else { "applies only to an eventual namespace" };
-        violations.push((field, rule.to_owned()));
+    if written.stay_in_regions == Some(true) && written.regions.is_none() {
+        violations.push(("stay_in_regions", "needs a list of regions: set regions, or remove this setting".to_owned()));
+    }
+    if written.stay_in_regions == Some(true) && built_in(&written.name).is_some() {
+        violations.push(("stay_in_regions", format!("{} is built in, and may have keys anywhere: use a new namespace", written.name)));
     }
     if written.regions.as_ref().is_some_and(Vec::is_empty) {
         violations.push(("regions", "must list a region: remove this setting to allow all of them".to_owned()));

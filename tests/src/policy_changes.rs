@@ -1,4 +1,4 @@
-//! The operator of a run on nine regions, who keeps changing where the built-in namespaces are placed (P8).
+//! The operator of a run on nine regions, who keeps changing where namespaces are placed (P8, P9).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,13 +31,19 @@ pub(crate) async fn run(shared: Arc<Shared>, node: Node, incarnation: u64) {
         tokio::time::sleep(CHANGE_INTERVAL).await;
         let policies = match shared.stage() {
             Stage::Boot => continue,
-            Stage::Work => [(); 2].map(|()| POLICIES[rng.random_range(0..POLICIES.len())]),
-            Stage::Heal | Stage::Verify(_) => [LAST_POLICY; 2],
+            Stage::Work => [(); 4].map(|()| POLICIES[rng.random_range(0..POLICIES.len())]),
+            Stage::Heal | Stage::Verify(_) => [LAST_POLICY; 4],
         };
-        let table = |(name, policy)| format!("\n[[namespace]]\nname = \"{name}\"\nmode = \"eventual\"\n{policy}\n");
-        let text = shared.cluster_file.clone() + &String::from_iter(["cache", "data"].into_iter().zip(policies).map(table));
+        let text = file_with(&shared.cluster_file, policies);
         let applied = node.apply(ApplyRequest { text, dry_run: false, expected_revision: None }).await;
         shared.note(format_args!("applies {policies:?}: {:?}", applied.as_ref().map(|applied| applied.revision)));
         *lock(&shared.changes_policies) = applied.is_err() || policies[0] != LAST_POLICY;
     }
+}
+
+/// Adds the policies of `cache`, `data`, `strong` and `bank`. Only the last may have a table in the file already.
+fn file_with(file: &str, [cache, data, strong, bank]: [&str; 4]) -> String {
+    let table = |name, mode, policy| format!("\n[[namespace]]\nname = \"{name}\"\nmode = \"{mode}\"\n{policy}\n");
+    let file = file.replace("name = \"bank\"\n", &format!("name = \"bank\"\n{bank}\n"));
+    [file, table("cache", "eventual", cache), table("data", "eventual", data), table("strong", "strong", strong)].concat()
 }

@@ -29,6 +29,9 @@ impl Deref for Scenario {
 /// # Panics
 /// If the script panics or takes longer than the plan's time.
 pub fn play<T: 'static>(plan: &Plan, script: impl AsyncFnOnce(Scenario) -> T + 'static) -> T {
+    if std::env::var_os("RUST_LOG").is_some() {
+        isochrone_simulator::seeds::start_logging();
+    }
     let shape = plan.shape.clone().unwrap_or_else(|| Shape::of(3, 1, false, plan.seed));
     scenario::play(plan.world(shape), plan.time, api_of, async move |cluster| script(Scenario(cluster)).await)
 }

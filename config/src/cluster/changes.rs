@@ -178,7 +178,7 @@ fn fields(spec: &NamespaceSpec) -> [(&'static str, String); 7] {
 }
 
 /// The settings that are not part of [`NamespaceSpec`].
-fn other_fields(spec: &ClusterSpec, name: &Namespace) -> [(&'static str, String); 8] {
+fn other_fields(spec: &ClusterSpec, name: &Namespace) -> [(&'static str, String); 9] {
     let cache = spec.cache_settings(name);
     let replication = spec.replication(name);
     let placement = spec.placement(name).cloned().unwrap_or_default();
@@ -191,6 +191,7 @@ fn other_fields(spec: &ClusterSpec, name: &Namespace) -> [(&'static str, String)
         ("regions", if regions.is_empty() { "all".to_owned() } else { regions }),
         ("replicas_per_region", per_region),
         ("follow_traffic", placement.follows_traffic.to_string()),
+        ("stay_in_regions", placement.stays_in_regions.to_string()),
         ("evict", if cache.evicts_only_expiring { "expiring" } else { "all" }.to_owned()),
         ("disk", (!cache.is_memory_only).to_string()),
         ("replicate", if replication.sends_only_keys { "keys" } else { "values" }.to_owned()),

@@ -92,8 +92,8 @@ fn errors_are_reported_with_their_lines() {
         (format!("{PROFILES}replicas = 3\nreplicas_per_region = 2\n"), "cluster.toml:4: namespace[0].replicas = 3: must be a multiple"),
         (format!("{PROFILES}regions = []\n"), "cluster.toml:4: namespace[0].regions = []: must list a region"),
         (format!("{PROFILES}follow_traffic = true\nreplicas_per_region = 1\n"), "follow_traffic = true: has no effect"),
-        ("[[namespace]]\nname = \"x\"\nmode = \"strong\"\nreplicas = 8\n".into(), "replicas = 8: must be at most 7"),
-        ("[[namespace]]\nname = \"x\"\nmode = \"strong\"\nregions = [\"eu\"]\n".into(), "applies only to an eventual namespace"),
+        (format!("{PROFILES}stay_in_regions = true\n"), "stay_in_regions = true: needs a list of regions"),
+        ("[[namespace]]\nname = \"strong\"\nmode = \"strong\"\nregions = [\"eu\"]\nstay_in_regions = true\n".into(), "strong is built in"),
         (format!("{PROFILES}replica = 3\n"), "cluster.toml:4: namespace[0].replica = 3: unknown key; did you mean replicas?"),
         (
             format!("{PROFILES}ttl_default = \"2h\"\nttl_max = \"1h\"\n"),

@@ -105,7 +105,10 @@ fn key_placement_text(response: &Value) -> String {
 /// Expands an abbreviated node id in the change, if it has one.
 async fn with_full_id(client: &DaemonClient, change: &str) -> Result<String, CommandFailure> {
     let named = ["remove=", "capacity="].into_iter().find_map(|verb| Some((verb, change.strip_prefix(verb)?)));
-    let Some((verb, rest)) = named.filter(|_| !Path::new(change).exists()) else { return Ok(change.to_owned()) };
+    let Some((verb, rest)) = named else { return Ok(change.to_owned()) };
+    if Path::new(change).exists() {
+        return Ok(change.to_owned());
+    }
     let (node, amount) = rest.find(':').map_or((rest, ""), |colon| rest.split_at(colon));
     match node.parse() {
         Ok(digits) => Ok(format!("{verb}{}{amount}", member(client, &digits).await?)),
@@ -138,7 +141,8 @@ fn plan_text(response: &Value) -> String {
 /// Formats how much data a change moves (rule P5), and which nodes gain and lose it.
 pub(super) fn moves_text(plan: &Value) -> String {
     let count = |value: &Value| value.as_u64().unwrap_or(0);
-    let (moved, total) = (&plan["moved"], &plan["total"]);
+    let moved = &plan["moved"];
+    let total = &plan["total"];
     let mut text = format!(
         "moves {} of {} ({} of {} copies of keys); {} of {} slots change\n",
         units::bytes(count(&moved["bytes"])),

@@ -90,7 +90,8 @@ impl EpochPlanner {
         let wanted = state.basis_of_members();
         if wanted == state.basis {
             self.unsettled = None;
-            if !is_moving && state.policies.groups().iter().any(|group| !group.is_up_to_date) {
+            let is_up_to_date = state.policies.groups().iter().all(|group| group.is_up_to_date) && state.strong_policies.is_up_to_date();
+            if !is_moving && !is_up_to_date {
                 return Some((EpochCause::Policy, NextTables::new(state, seen).without(&state.moved_away()).tables()));
             }
             let is_whole = || state.members.keys().all(|&node| node == options.me.node || seen.alive(node));

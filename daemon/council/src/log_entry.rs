@@ -20,6 +20,13 @@ pub(crate) struct LogProposal {
 pub(crate) struct EpochTables {
     pub(crate) default: Tables,
     pub(crate) policies: BTreeMap<Policy, SlotTable>,
+    pub(crate) strong_policies: BTreeMap<Policy, SlotTable>,
+}
+
+impl From<Tables> for EpochTables {
+    fn from(default: Tables) -> Self {
+        Self { default, policies: BTreeMap::new(), strong_policies: BTreeMap::new() }
+    }
 }
 
 /// The variants of [`Command`] in their order, and then those of cluster format 8.
@@ -76,7 +83,7 @@ pub(crate) enum LogCommand {
 impl LogCommand {
     /// The command that begins the epoch after `from`. Without policies, it is one that release 0.5.0 can apply.
     pub(crate) fn begin_epoch(from: (Epoch, Epoch), tables: EpochTables) -> Self {
-        if tables.policies.is_empty() {
+        if tables.policies.is_empty() && tables.strong_policies.is_empty() {
             Self::BeginEpoch { from, tables: Box::new(tables.default) }
         } else {
             Self::BeginEpochWithPolicies { from, tables: Box::new(tables) }

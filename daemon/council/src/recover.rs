@@ -143,7 +143,7 @@ impl Recovery {
         let old = state.council;
         let (gone, left): (Vec<Member>, Vec<Member>) = state.members.values().cloned().partition(|member| lost.contains(&member.node));
         let is_lost = |node: NodeId| lost.contains(&node) || !state.members.contains_key(&node);
-        let cuts = state.placement.strong.cuts(is_lost).collect();
+        let cuts = state.strong_classes().flat_map(|class| class.cuts(is_lost)).collect();
         let eventual_lost = Slot::all().filter(|&slot| state.eventual_classes().any(|class| class.read_set(slot).all(is_lost))).collect();
         give_up(&mut state, lost)?;
         state.council = CouncilId(StdRng::seed_from_u64(seed ^ old.0).random_range(1..=u64::MAX));

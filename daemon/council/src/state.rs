@@ -4,8 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use isochrone_ident::{ClusterName, Epoch, NodeId, Slot, StoreId};
-use isochrone_placement::{ClassPlacement, Cut, Placement, PolicyAssignments, PolicyTables, RegionWeights, SlotTable};
+use isochrone_ident::{ClusterName, Epoch, Namespace, NodeId, Slot, StoreId};
+use isochrone_placement::{
+    ClassPlacement, Cut, Placement, Policy, PolicyAssignments, PolicyTables, RegionWeights, SlotTable, StrongTables,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::command::{Command, CouncilId, Member, Outcome, Proposal, Refusal, RequestId, SlotClass, Tables};
@@ -60,6 +62,9 @@ pub struct ClusterState {
     /// change, `placement` is a new allocation too.
     #[serde(skip)]
     pub policies: Arc<PolicyTables>,
+    /// The same for strong namespaces (P9).
+    #[serde(skip)]
+    pub strong_policies: Arc<StrongTables>,
     /// What the newest tables were computed from: [`Tables::basis`].
     pub basis: u64,
     /// The weights of the regions in the newest tables: [`Tables::weights`].
@@ -84,6 +89,7 @@ impl ClusterState {
             file: ClusterFile::default(),
             placement: Arc::default(),
             policies: Arc::default(),
+            strong_policies: Arc::default(),
             basis: 0,
             weights: RegionWeights::default(),
             applied: 0,
@@ -157,7 +163,7 @@ impl ClusterState {
             LogCommand::ApplyFileWithPolicies { text, expected_revision, width, assignments } => {
                 self.apply_file_with_policies(&text, expected_revision, width, &assignments)
             }
-            LogCommand::BeginEpoch { from, tables } => self.begin_epoch(from, EpochTables { default: *tables, policies: BTreeMap::new() }),
+            LogCommand::BeginEpoch { from, tables } => self.begin_epoch(from, EpochTables::from(*tables)),
             LogCommand::BeginEpochWithPolicies { from, tables } => self.begin_epoch(from, *tables),
             LogCommand::Moved { class, from, slots } => self.moved(class, from, slots),
             LogCommand::Retire { node, store } => self.retire(node, store),
@@ -188,7 +194,7 @@ impl ClusterState {
         self.cluster = cluster;
         self.members = members;
         self.file = ClusterFile { text: text.into(), revision: 1, width };
-        self.place(EpochTables { default: tables, policies: BTreeMap::new() })
+        self.place(tables.into())
     }
 
     fn join(&mut self, member: Member) -> Result<(), Refusal> {
@@ -212,12 +218,23 @@ impl ClusterState {
     /// Whether a current or upcoming table lists this node as a replica.
     #[must_use]
     pub fn is_placed(&self, node: NodeId) -> bool {
-        self.eventual_classes().chain([&self.placement.strong]).any(|class| lists_node(class, node))
+        self.eventual_classes().chain(self.strong_classes()).any(|class| lists_node(class, node))
     }
 
     /// The default placement of eventual slots, and that of each policy.
     pub fn eventual_classes(&self) -> impl Iterator<Item = &ClassPlacement> {
         std::iter::once(&self.placement.eventual).chain(self.policies.groups().iter().map(|group| &group.class))
+    }
+
+    /// The default placement of strong slots, and that of each namespace with a table of its own.
+    pub fn strong_classes(&self) -> impl Iterator<Item = &ClassPlacement> {
+        std::iter::once(&self.placement.strong).chain(self.strong_policies.tables().values().map(|table| &table.class))
+    }
+
+    /// Each namespace that has a policy, with that policy.
+    pub fn namespace_policies(&self) -> impl Iterator<Item = (&Namespace, &Policy)> {
+        let eventual = self.policies.groups().iter().flat_map(|group| group.namespaces.iter().map(|ns| (ns, &group.policy)));
+        eventual.chain(self.strong_policies.policies())
     }
 
     /// Removes a node at an operator's request. This overrides a retirement, so the node cannot rejoin by itself.
@@ -263,7 +280,7 @@ impl ClusterState {
     fn mark_removed(&mut self, node: NodeId, store: StoreId) {
         self.removed.entry(node).or_default().insert(store);
         self.members.remove(&node);
-        self.strong.leave(&self.placement.strong, node, store);
+        self.record_leaving(node, store);
     }
 
     /// Removes members that an operator has declared permanently lost, even if that loses data.
@@ -283,7 +300,7 @@ impl ClusterState {
             }
             self.retired.remove(&node);
         }
-        if self.placement.strong.cuts(|node| !self.members.contains_key(&node)).next().is_some() {
+        if self.strong_classes().any(|class| class.cuts(|node| !self.members.contains_key(&node)).next().is_some()) {
             self.drop_non_members(fresh_table);
         }
         Ok(())
@@ -309,6 +326,9 @@ impl ClusterState {
             self.policies = Arc::new(policies);
             self.placement = Arc::new(Placement::clone(&self.placement));
         }
+        if assignments.strong != *self.strong_policies.policies() {
+            Arc::make_mut(&mut self.strong_policies).assign(assignments.strong.clone());
+        }
         Ok(())
     }
 
@@ -320,21 +340,26 @@ impl ClusterState {
             return Err(Refusal::WrongEpoch);
         }
         check_tables(&self.members, &tables.default)?;
-        for table in tables.policies.values() {
+        for table in tables.policies.values().chain(tables.strong_policies.values()) {
             check_members(&self.members, table)?;
         }
         self.place(tables)
     }
 
     /// Begins an epoch. The caller has checked that no slot is moving and that the tables are valid.
-    fn place(&mut self, EpochTables { default: tables, policies: policy_tables }: EpochTables) -> Result<(), Refusal> {
+    fn place(&mut self, epoch: EpochTables) -> Result<(), Refusal> {
+        let tables = epoch.default;
         let mut placement = Placement::clone(&self.placement);
         let mut policies = PolicyTables::clone(&self.policies);
-        // It fails if a policy has changed since the tables were computed.
-        policies.begin(&mut placement.eventual, tables.eventual, &policy_tables).map_err(|_| Refusal::WrongEpoch)?;
-        placement.strong.begin(tables.strong).map_err(|_| Refusal::StillMoving)?;
-        self.step(placement);
+        let mut strong_policies = StrongTables::clone(&self.strong_policies);
+        // These fail if a policy has changed since the tables were computed.
+        policies.begin(&mut placement.eventual, tables.eventual, &epoch.policies).map_err(|_| Refusal::WrongEpoch)?;
+        strong_policies
+            .begin(&mut placement.strong, self.strong.joins(), tables.strong, &epoch.strong_policies)
+            .map_err(|_| Refusal::WrongEpoch)?;
         self.policies = Arc::new(policies);
+        self.strong_policies = Arc::new(strong_policies);
+        self.step(placement);
         self.basis = tables.basis;
         self.weights = tables.weights;
         Ok(())
@@ -356,7 +381,10 @@ impl ClusterState {
                 Arc::make_mut(&mut self.policies).complete(&slots);
                 placement.eventual.complete(slots)
             }
-            SlotClass::Strong => placement.strong.complete(slots),
+            SlotClass::Strong => {
+                Arc::make_mut(&mut self.strong_policies).complete(&slots);
+                placement.strong.complete(slots)
+            }
         };
         self.step(placement);
         Ok(())
@@ -366,6 +394,7 @@ impl ClusterState {
     fn step(&mut self, placement: Placement) {
         self.strong.after_move(&self.placement.strong, &placement.strong);
         self.placement = Arc::new(placement);
+        self.forget_unlisted_stores();
     }
 
     /// The placement of one class.

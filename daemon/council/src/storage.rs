@@ -8,7 +8,7 @@ use std::ops::RangeBounds;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use isochrone_placement::PolicyTables;
+use isochrone_placement::{PolicyTables, StrongTables};
 use openraft::storage::{LogFlushed, RaftLogStorage, RaftStateMachine, Snapshot};
 use openraft::{AnyError, EntryPayload, LogState, OptionalSend, RaftLogReader, RaftSnapshotBuilder, StorageIOError};
 use serde::{Deserialize, Serialize};
@@ -140,7 +140,7 @@ enum VersionedSnapshot {
     /// Adds the records of the strong replicas.
     V3(ClusterState, Retired, StrongReplicas),
     /// Adds the tables of policies. It is written only if there are any, which release 0.5.0 never sees.
-    V4(ClusterState, Retired, StrongReplicas, PolicyTables),
+    V4(ClusterState, Retired, StrongReplicas, PolicyTables, StrongTables),
 }
 
 /// The error for bytes that are not a snapshot that this version can install.
@@ -149,10 +149,11 @@ pub(crate) struct InvalidSnapshot;
 
 impl VersionedSnapshot {
     fn of(state: &ClusterState) -> Self {
-        if state.policies.groups().is_empty() {
+        if state.policies.groups().is_empty() && state.strong_policies.is_empty() {
             Self::V3(state.clone(), state.retired.clone(), state.strong.clone())
         } else {
-            Self::V4(state.clone(), state.retired.clone(), state.strong.clone(), PolicyTables::clone(&state.policies))
+            let policies = PolicyTables::clone(&state.policies);
+            Self::V4(state.clone(), state.retired.clone(), state.strong.clone(), policies, StrongTables::clone(&state.strong_policies))
         }
     }
 
@@ -161,18 +162,17 @@ impl VersionedSnapshot {
             Self::V1(state) => (state, Retired::new(), None),
             Self::V2(state, retired) => (state, retired, None),
             Self::V3(state, retired, strong) => (state, retired, Some(strong)),
-            Self::V4(mut state, retired, strong, policies) => {
+            Self::V4(mut state, retired, strong, policies, strong_policies) => {
+                state.strong_policies = Arc::new(strong_policies);
                 state.policies = Arc::new(policies);
                 (state, retired, Some(strong))
             }
         };
         state.retired = retired;
         state.strong = strong.unwrap_or_else(|| StrongReplicas::for_old_snapshot(&state.placement.strong, &state.removed));
-        if state.strong.match_tables(&state.placement.strong) && state.policies.are_in_step_with(&state.placement.eventual) {
-            Ok(state)
-        } else {
-            Err(InvalidSnapshot)
-        }
+        let are_in_step =
+            state.policies.are_in_step_with(&state.placement.eventual) && state.strong_policies.are_in_step_with(&state.placement.strong);
+        if state.strong.match_tables(&state.placement.strong) && are_in_step { Ok(state) } else { Err(InvalidSnapshot) }
     }
 }
 

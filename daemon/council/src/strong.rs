@@ -12,6 +12,7 @@
 //! [`crate::Recovery`].
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use isochrone_ident::{Epoch, NodeId, Slot, StoreId};
 use isochrone_placement::{ClassPlacement, Cut, Joins, Placement, SlotTable};
@@ -33,7 +34,9 @@ impl StrongReplicas {
     pub(crate) fn for_old_snapshot(strong: &ClassPlacement, removed: &Retired) -> Self {
         let mut replicas = Self { joins: Joins::together(strong), leaving: BTreeMap::new() };
         for (&node, stores) in removed {
-            stores.iter().for_each(|&store| replicas.leave(strong, node, store));
+            if let Some(&store) = stores.last().filter(|_| lists_node(strong, node)) {
+                replicas.leaving.insert(node, store);
+            }
         }
         replicas
     }
@@ -43,23 +46,14 @@ impl StrongReplicas {
         self.joins.fit(strong)
     }
 
-    /// Records that a member was removed.
-    pub(crate) fn leave(&mut self, strong: &ClassPlacement, node: NodeId, store: StoreId) {
-        if lists_node(strong, node) {
-            self.leaving.insert(node, store);
-        }
+    /// The join epochs of the default table.
+    pub(crate) const fn joins(&self) -> &Joins {
+        &self.joins
     }
 
-    /// Updates the records after members were given up, which reduced `before` to `after`.
-    pub(crate) fn after_give_up(&mut self, before: &ClassPlacement, after: &ClassPlacement) {
-        self.joins = self.joins.of_remains(before, after);
-        self.leaving.retain(|&node, _| lists_node(after, node));
-    }
-
-    /// Updates the records after the placement advanced from `before` to `after`.
+    /// Updates the join epochs after the default table advanced from `before` to `after`.
     pub(crate) fn after_move(&mut self, before: &ClassPlacement, after: &ClassPlacement) {
         self.joins = self.joins.followed(before, after);
-        self.leaving.retain(|&node, _| lists_node(after, node));
     }
 }
 
@@ -79,21 +73,38 @@ impl ClusterState {
     /// The active strong replica sets that contain `node`, and would have no majority without it and the members that were already
     /// removed.
     pub fn strong_cuts(&self, node: NodeId) -> impl Iterator<Item = Cut> {
-        let class = &self.placement.strong;
         let is_lost = move |n: NodeId| n == node || !self.members.contains_key(&n);
-        let concerns = move |cut: &Cut| {
-            let (current, next) = class.write_sets(cut.slot);
-            current.contains(node) || next.is_some_and(|next| next.contains(node))
-        };
-        class.cuts(is_lost).filter(concerns)
+        self.strong_classes().flat_map(move |class| {
+            let concerns = move |cut: &Cut| {
+                let (current, next) = class.write_sets(cut.slot);
+                current.contains(node) || next.is_some_and(|next| next.contains(node))
+            };
+            class.cuts(is_lost).filter(concerns)
+        })
     }
 
     /// Drops all non-members from the strong replica sets: see [`ClassPlacement::without`].
     pub(crate) fn drop_non_members(&mut self, fresh_table: &SlotTable) {
+        let is_lost = |node| !self.members.contains_key(&node);
         let mut placement = Placement::clone(&self.placement);
-        placement.strong = self.placement.strong.without(|node| !self.members.contains_key(&node), fresh_table);
-        self.strong.after_give_up(&self.placement.strong, &placement.strong);
+        placement.strong = self.placement.strong.without(is_lost, fresh_table);
+        Arc::make_mut(&mut self.strong_policies).drop_lost(is_lost, fresh_table);
+        self.strong.joins = self.strong.joins.of_remains(&self.placement.strong, &placement.strong);
         self.placement = placement.into();
+        self.forget_unlisted_stores();
+    }
+
+    /// Records the store of a member that was removed.
+    pub(crate) fn record_leaving(&mut self, node: NodeId, store: StoreId) {
+        self.strong.leaving.insert(node, store);
+        self.forget_unlisted_stores();
+    }
+
+    /// Drops the stores of the removed members that no strong table lists any more.
+    pub(crate) fn forget_unlisted_stores(&mut self) {
+        let mut leaving = std::mem::take(&mut self.strong.leaving);
+        leaving.retain(|&node, _| self.strong_classes().any(|class| lists_node(class, node)));
+        self.strong.leaving = leaving;
     }
 
     /// The store of `node` in strong slots (Q15). For a removed member it is the store that it had, as long as a strong table lists it.

@@ -39,8 +39,8 @@ impl<'a> NextTables<'a> {
         } else {
             (state.weights.clone(), RoundTrips::default())
         };
-        let followed = state.policies.groups().iter().filter_map(|group| group.policy.follows.as_ref());
-        let demands = followed.filter_map(|ns| Some((ns.clone(), seen.demand(ns)?))).collect();
+        let followed = BTreeSet::from_iter(state.namespace_policies().filter_map(|(_, policy)| policy.follows.as_ref()));
+        let demands = followed.into_iter().filter_map(|ns| Some((ns.clone(), seen.demand(ns)?))).collect();
         Self {
             state,
             demands,
@@ -90,8 +90,19 @@ impl<'a> NextTables<'a> {
     /// The table of a policy. `current` is the table on which the keys of its namespaces are, if they have any.
     #[must_use]
     pub fn policy_table(&self, policy: &Policy, current: Option<&SlotTable>) -> SlotTable {
-        let inputs = self.policy_inputs(policy);
-        match self.placed_table(policy) {
+        self.next_of(&self.policy_inputs(policy), self.placed_table(policy), current)
+    }
+
+    /// The same for a strong namespace, which always starts on the default table.
+    #[must_use]
+    pub fn strong_policy_table(&self, ns: &Namespace, policy: &Policy) -> SlotTable {
+        let own = &self.state.strong_policies;
+        let current = own.tables().get(ns).map_or(&self.state.placement.strong, |table| &table.class);
+        self.next_of(&self.strong_policy_inputs(policy), own.placed_table(policy), Some(current.newest()))
+    }
+
+    fn next_of(&self, inputs: &TableInputs<'_>, placed: Option<&SlotTable>, current: Option<&SlotTable>) -> SlotTable {
+        match placed {
             Some(placed) if self.is_removal => inputs.repaired(placed),
             Some(placed) => inputs.rebalanced(placed),
             None => current.map_or_else(|| inputs.first_table(), |current| inputs.rebalanced(current)),
@@ -111,8 +122,12 @@ impl<'a> NextTables<'a> {
         for group in self.state.policies.groups() {
             policies.entry(group.policy.clone()).or_insert_with(|| self.policy_table(&group.policy, Some(group.class.newest())));
         }
+        let mut strong_policies = BTreeMap::new();
+        for (ns, policy) in self.state.strong_policies.policies() {
+            strong_policies.entry(policy.clone()).or_insert_with(|| self.strong_policy_table(ns, policy));
+        }
         let strong = self.table(&self.strong_inputs(), &self.state.placement.strong);
-        EpochTables { default: self.tables_of(self.eventual(), strong), policies }
+        EpochTables { default: self.tables_of(self.eventual(), strong), policies, strong_policies }
     }
 
     /// All tables, if the round trips or the traffic make one of them worth replacing. All must be up to date.
@@ -127,12 +142,25 @@ impl<'a> NextTables<'a> {
         let strong = improve(self.strong_inputs(), &self.state.placement.strong);
         let groups = self.state.policies.groups().iter();
         let policies = groups.map(|group| (group.policy.clone(), improve(self.policy_inputs(&group.policy), &group.class))).collect();
-        is_improved.then(|| EpochTables { default: self.tables_of(eventual, strong), policies })
+        let mut strong_policies = BTreeMap::new();
+        for table in self.state.strong_policies.tables().values() {
+            if let Some(policy) = &table.policy {
+                strong_policies.entry(policy.clone()).or_insert_with(|| improve(self.strong_policy_inputs(policy), &table.class));
+            }
+        }
+        is_improved.then(|| EpochTables { default: self.tables_of(eventual, strong), policies, strong_policies })
     }
 
     fn policy_inputs(&self, policy: &Policy) -> TableInputs<'_> {
-        let demand = policy.follows.as_ref().and_then(|ns| self.demands.get(ns)).cloned();
-        TableInputs::of_policy(&self.candidates, policy, &self.round_trips, demand)
+        TableInputs::of_policy(&self.candidates, policy, &self.round_trips, self.demand(policy))
+    }
+
+    fn strong_policy_inputs(&self, policy: &Policy) -> TableInputs<'_> {
+        TableInputs::of_strong_policy(&self.candidates, policy, &self.round_trips, self.demand(policy))
+    }
+
+    fn demand(&self, policy: &Policy) -> Option<Demand> {
+        self.demands.get(policy.follows.as_ref()?).cloned()
     }
 
     fn eventual_inputs(&self) -> TableInputs<'_> {

@@ -25,6 +25,7 @@ use crate::cluster::home_state::HomeState;
 use crate::cluster::identity::StoredIdentity;
 use crate::cluster::local::LocalNode;
 use crate::cluster::lookups::NamespaceLookups;
+use crate::cluster::relay::RelayState;
 use crate::cluster::sessions::SessionTokens;
 use crate::cluster::stamp::WriteStamps;
 use crate::cluster::traffic::RegionTraffic;
@@ -122,7 +123,7 @@ pub(crate) fn assemble(
         stamps: WriteStamps::new(me.node, stored.incarnation, stored.last, options.clock), stop: watch::Sender::new(false),
         leaving: AtomicU64::new(departure.expects_removal().into()), is_removed: AtomicBool::new(false), cluster, me, options,
         is_out_of_cluster: Arc::clone(&rollbacks.is_out_of_cluster), environment,
-        format: Arc::clone(&formats.format), lookups: NamespaceLookups::default(), home: HomeState::new(),
+        format: Arc::clone(&formats.format), lookups: NamespaceLookups::default(), home: HomeState::new(), relays: RelayState::default(),
         runtime: tokio::runtime::Handle::current(), mesh, council, clock, traffic, flushes);
     // An earlier run cannot have promised a watermark beyond its last timestamp.
     let watermarks = part!(MemberWatermarks uses local; owns horizon: Mutex::new(Horizon::default()), heard_from_all: AtomicU64::new(0),

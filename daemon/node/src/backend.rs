@@ -12,13 +12,12 @@ use isochrone_command::{
     TypedRead, TypedServed, TypedWrite, TypedWritten, WatchCommand, Watching, WriteCommand, Written,
 };
 use isochrone_command::{Channels, KeyVersion, RedisBatch, RedisDatabase, ReplyBudget, SubscriptionKind};
-use isochrone_config::Mode;
 use isochrone_ident::{Key, Namespace};
 use isochrone_redis::internal::{CommandResult, NoticeLevel};
 use isochrone_redis::{Command, Reply};
 
+use crate::cluster::residency::Residency;
 use crate::components::Node;
-use crate::upgrade::IdempotentRequest;
 
 impl Backend for Node {
     fn namespace(&self, ns: &Namespace) -> Option<NamespaceView> {
@@ -38,70 +37,27 @@ impl Backend for Node {
     }
 
     fn read(&self, command: ReadCommand) -> BoxFuture<'_, Result<Served, Refusal>> {
-        Box::pin(async move {
-            self.check_is_in_cluster()?;
-            let view = self.components.local.view.load_full();
-            let Some(spec) = view.namespace(&command.ns) else { return Err(Refusal::NoSuchNamespace(command.ns)) };
-            let served = match spec.mode {
-                Mode::Strong => self.components.strong_path.read_strong(spec, command).await?,
-                Mode::Eventual => self.components.reads.read(&view, spec, command).await?,
-            };
-            self.components.local.lookups.count(&spec.name, served.object.is_some());
-            Ok(served)
-        })
+        self.components.route(command)
     }
 
     fn write(&self, command: WriteCommand) -> BoxFuture<'_, Result<Written, Refusal>> {
-        self.components.local.traffic.count_key(&command.ns, command.key.as_bytes(), true);
-        self.execute_idempotent(command, |command| {
-            if self.components.local.view.load().is_strong(&command.ns) {
-                Box::pin(self.components.strong_path.write_strong(command))
-            } else {
-                self.components.writes.write(command)
-            }
-        })
+        self.components.route(command)
     }
 
-    fn list(&self, mut command: ListCommand) -> BoxFuture<'_, Result<ListPage, Refusal>> {
-        self.components.local.traffic.count();
-        Box::pin(async move {
-            self.check_is_in_cluster()?;
-            let view = self.components.local.view.load_full();
-            // A long key does not fit in a URL. As a cursor, its start stands for all keys that begin with that.
-            if let Some(after) = command.after.as_ref().filter(|after| after.as_bytes().len() == Key::BYTES_MAX)
-                && self.components.local.has_format(crate::cluster::format::REDIS_LISTS)
-            {
-                let mut last = after.as_bytes().to_vec();
-                last.resize(Key::LONG_BYTES_MAX, u8::MAX);
-                command.after = Key::long(&last).ok();
-            }
-            let mut page = match view.namespace(&command.ns) {
-                None => return Err(Refusal::NoSuchNamespace(command.ns)),
-                Some(spec) if spec.mode == Mode::Strong => self.components.strong_path.list_strong(command).await?,
-                Some(spec) => self.components.reads.list(&view, spec, command).await?,
-            };
-            if let Some(start) = page.next.as_ref().and_then(|next| next.as_bytes().get(..Key::BYTES_MAX)) {
-                page.next = Key::from_slice(start).ok();
-            }
-            Ok(page)
-        })
+    fn list(&self, command: ListCommand) -> BoxFuture<'_, Result<ListPage, Refusal>> {
+        self.components.route(command)
     }
 
     fn read_typed(&self, command: TypedRead) -> BoxFuture<'_, Result<TypedServed, Refusal>> {
-        self.components.local.traffic.count_key(&command.ns, command.key.as_bytes(), false);
-        Box::pin(async move {
-            self.check_is_in_cluster()?;
-            self.components.reads.read_typed(command).await
-        })
+        self.components.route(command)
     }
 
     fn write_typed(&self, command: TypedWrite) -> BoxFuture<'_, Result<TypedWritten, Refusal>> {
-        self.components.local.traffic.count_key(&command.ns, command.key.as_bytes(), true);
-        self.execute_idempotent(command, |command| Box::pin(self.components.writes.write_typed(command)))
+        self.components.route(command)
     }
 
     fn acquire_lock(&self, command: LockAcquire) -> BoxFuture<'_, Result<LockHeld, Refusal>> {
-        self.execute_idempotent(command, |command| Box::pin(self.components.strong_path.acquire_lock(command)))
+        self.components.execute_idempotent(command, |command| Box::pin(self.components.strong_path.acquire_lock(command)))
     }
 
     fn renew_lock(&self, command: LockRenew) -> BoxFuture<'_, Result<LockHeld, Refusal>> {
@@ -117,11 +73,14 @@ impl Backend for Node {
     }
 
     fn transact(&self, command: TransactionCommand) -> BoxFuture<'_, Result<TransactionDone, Refusal>> {
-        self.execute_idempotent(command, |command| Box::pin(self.components.strong_path.transact(command)))
+        match self.components.check_one_residency(&command) {
+            Ok(()) => self.components.route(command),
+            Err(refusal) => Box::pin(std::future::ready(Err(refusal))),
+        }
     }
 
     fn begin_saga(&self, command: SagaBegin) -> BoxFuture<'_, Result<SagaResponse, Refusal>> {
-        self.execute_idempotent(command, |command| Box::pin(self.components.saga_driver.begin_saga(command)))
+        self.components.execute_idempotent(command, |command| Box::pin(self.components.saga_driver.begin_saga(command)))
     }
 
     fn read_saga(&self, ask: SagaLookup) -> BoxFuture<'_, Result<SagaResponse, Refusal>> {
@@ -137,11 +96,7 @@ impl Backend for Node {
     }
 
     fn watch(&self, command: WatchCommand) -> BoxFuture<'_, Result<Watching, Refusal>> {
-        self.components.local.traffic.count();
-        Box::pin(async move {
-            self.check_is_in_cluster()?;
-            self.components.watching.watch(command).await
-        })
+        Box::pin(self.components.route_watch(command))
     }
 
     fn join_sessions(&self, held: &Arc<str>, newer: &Arc<str>) -> Arc<str> {
@@ -175,8 +130,11 @@ impl isochrone_command::RedisBackend for Node {
     }
 
     fn quorum_write_time(&self, database: &RedisDatabase, key: &[u8]) -> Result<std::time::Duration, Refusal> {
-        let slot = crate::cluster::view::ClusterView::slot(database.namespace_of(key), key);
-        self.components.redis.quorum_write_time(slot).ok_or(Refusal::NoQuorum { detail: "too few of them respond".into() })
+        let ns = database.namespace_of(key);
+        self.components
+            .redis
+            .quorum_write_time(ns, crate::cluster::view::ClusterView::slot(ns, key))
+            .ok_or(Refusal::NoQuorum { detail: "too few of them respond".into() })
     }
 
     fn prefetch(&self, database: &RedisDatabase, keys: &[&[u8]]) {
@@ -218,19 +176,35 @@ impl isochrone_command::RedisBackend for Node {
     }
 
     fn run_some(&self, batch: RedisBatch) -> BoxFuture<'_, Result<Option<Vec<CommandResult>>, Refusal>> {
-        Box::pin(self.components.redis.run(batch))
+        let redis = &self.components.redis;
+        let database = Arc::clone(&batch.database);
+        self.route_redis(&database, batch, |batch| Box::pin(redis.run(batch)), |batch| Box::pin(redis.relay_batch(batch)))
     }
 
     fn key_version<'a>(&'a self, database: &'a RedisDatabase, key: &'a Key) -> BoxFuture<'a, Result<KeyVersion, Refusal>> {
-        Box::pin(self.components.redis.key_version(database, key))
+        let redis = &self.components.redis;
+        self.route_redis(
+            database,
+            key,
+            |key| Box::pin(redis.key_version(database, key)),
+            |key| Box::pin(redis.relay_key_version(database, key)),
+        )
     }
 
     fn flush<'a>(&'a self, database: &'a RedisDatabase) -> BoxFuture<'a, Result<(), Refusal>> {
-        Box::pin(self.components.redis.flush(database))
+        let redis = &self.components.redis;
+        self.route_redis(database, (), |()| Box::pin(redis.flush(database)), |()| Box::pin(redis.relay_flush(database)))
     }
 
     fn wait_for_replicas<'a>(&'a self, database: &'a RedisDatabase, count: usize, timeout: std::time::Duration) -> BoxFuture<'a, usize> {
+        if self.keeps_no_values(database) {
+            return Box::pin(self.components.redis.relay_wait(database, count, timeout));
+        }
         Box::pin(self.components.redis.wait_for_replicas(database, count, timeout))
+    }
+
+    fn keeps_no_values(&self, database: &RedisDatabase) -> bool {
+        self.components.local.view.load().residency(database.namespaces()) == Residency::Outside
     }
 
     fn memory_usage(&self) -> isochrone_command::MemoryUsage {
@@ -303,20 +277,23 @@ impl isochrone_command::RedisBackend for Node {
 }
 
 impl Node {
-    /// Refuses reads that would be served from this daemon's own data after it has stopped receiving writes (M13).
-    fn check_is_in_cluster(&self) -> Result<(), Refusal> {
-        if self.components.local.is_out_of_cluster() {
-            Err(Refusal::NotReady { detail: "it is no longer a member of its cluster".into() })
-        } else {
-            Ok(())
-        }
-    }
-
-    fn execute_idempotent<'a, R: IdempotentRequest + 'a, T: 'a>(
+    /// Runs `local`, or `relayed` if this daemon is outside the regions of a database that stays in them (P10).
+    fn route_redis<'a, A: Send + 'a, T: 'a>(
         &'a self,
-        request: R,
-        execute: impl FnOnce(R) -> BoxFuture<'a, Result<T, Refusal>> + Send + 'a,
+        database: &RedisDatabase,
+        argument: A,
+        local: impl FnOnce(A) -> BoxFuture<'a, Result<T, Refusal>> + Send + 'a,
+        relayed: impl FnOnce(A) -> BoxFuture<'a, Result<T, Refusal>> + Send + 'a,
     ) -> BoxFuture<'a, Result<T, Refusal>> {
-        self.components.membership.formats.execute_idempotent(&*self.components.strong_path, &self.components.local.view, request, execute)
+        if self.components.local.view.load().may_keep(database.namespaces()) {
+            return local(argument);
+        }
+        let database = database.clone();
+        Box::pin(async move {
+            match self.components.local.residency(database.namespaces()).await? {
+                Residency::Outside => relayed(argument).await,
+                _ => local(argument).await,
+            }
+        })
     }
 }

@@ -124,7 +124,7 @@ impl NamespaceEraser {
     async fn erase_strong(&self, ns: &Namespace, revision: u64) -> Result<(), ExchangeError> {
         let (strong, mut after) = (&self.strong_path.strong, None::<Key>);
         loop {
-            let page = strong.store.list(ns, b"", after.as_ref().map(Key::as_bytes), PAGE_KEYS, &|slot| strong.maintains_slot(slot))?;
+            let page = strong.store.list(ns, b"", after.as_ref().map(Key::as_bytes), PAGE_KEYS, &|slot| strong.maintains_slot(ns, slot))?;
             let keys: Vec<StrongListed> = page.items.into_iter().filter(has_value).collect();
             // N2: an acceptor stores keys of a new namespace of that name even while its own view is behind.
             if !keys.is_empty() && self.local.council.latest_file_revision(self.local.options.propose_deadline).await.ok() != Some(revision)

@@ -3,6 +3,7 @@
 //! ```text
 //!   start, assemble            build the parts, and spawn their tasks
 //!   backend, admin, service    entry points for clients, operators and peers
+//!   routing, execute           where a command runs; running it here
 //!   operator                   reports, plans, the cluster file
 //!   membership                 joining, following the council, leaving
 //!   redis                      Redis commands on eventual and strong keys
@@ -29,11 +30,13 @@ mod components;
 mod deprecated;
 mod erasure;
 mod eventual;
+mod execute;
 mod membership;
 mod meters;
 mod operator;
 mod options;
 mod redis;
+mod routing;
 mod service;
 mod settings;
 mod start;

@@ -379,6 +379,10 @@ pub enum Mutation {
     IgnoreFence,
     /// E15: a daemon accepts writes without its lease.
     WriteWithoutLease,
+    /// P10: a daemon outside a namespace's regions runs its clients' commands itself.
+    NoRelay,
+    /// Q22: each acceptor sends its record to each read.
+    RecordFromEach,
 }
 
 impl Mutation {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tokio::time::timeout;
 
 use super::{caches, wire};
-use crate::cluster::pieces::pieces;
+use crate::cluster::pieces::send_pieces;
 use crate::components::NodeComponents;
 use crate::eventual::count::CountedKeys;
 use crate::wire::error::ExchangeError;
@@ -107,6 +107,7 @@ impl Service for PeerRouter {
                 wire::READ_REPAIR => components.reads.serve_read_repair(&body).await,
                 wire::COMPARE => components.anti_entropy.serve_compare(from, &body).await,
                 wire::STRONG => components.strong_path.serve_strong(from, &body),
+                wire::STRONG_MOVE => Box::pin(components.strong_path.serve_move(&body)).await,
                 wire::WATCH => components.watching.serve_watch(&body),
                 wire::UPGRADE => return components.membership.formats.serve(components.local.council.state().council, &body).await,
                 wire::DRAIN => components.membership.serve_drain(&body).await,
@@ -151,6 +152,9 @@ impl Service for PeerRouter {
             Ok(components) if service == wire::SUBSCRIPTIONS => {
                 tokio::spawn(Arc::clone(&components.redis).receive_subscriptions(from.node, channel));
             }
+            Ok(components) if service == wire::RELAY || service == wire::RELAY_REDIS => {
+                tokio::spawn(components.serve_relayed(service, channel));
+            }
             Ok(components) if service == wire::PIECES => {
                 tokio::spawn(components.serve_in_pieces(from.node, channel));
             }
@@ -193,9 +197,7 @@ impl NodeComponents {
             (service @ (wire::PULL | wire::PULL_KEYS), body) => self.states.serve_pull(service, from, &ask.with(body)).ok()?,
             _ => return None,
         };
-        for piece in pieces(&response).collect::<Vec<_>>().into_iter().chain([Bytes::new()]) {
-            out.send(piece).await.ok()?;
-        }
+        send_pieces(&mut out, &response).await.ok()?;
         // Keep the stream open until the caller has received everything.
         asked.recv().await.ok().map(drop)
     }

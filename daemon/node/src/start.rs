@@ -166,6 +166,7 @@ impl Node {
         let council = Council::start(council_options, parts.council, Arc::new(MeshWire(mesh.clone()))).await?;
         router.set_council(council.clone());
         let strong = QuorumEngine::new(strong::EngineParts {
+            format: Arc::clone(&formats.format),
             me: acceptor,
             incarnation: stored.incarnation,
             store: strong,

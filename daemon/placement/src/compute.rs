@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use isochrone_ident::{SLOTS, Slot};
 
 use crate::latency::{Goal, RegionDistances};
+use crate::quorum::odd_within;
 use crate::region_choice::{Earlier, READ_REPLICAS, RegionChoice};
 use crate::topology::CandidateTopology;
 use crate::{Candidate, Demand, Policy, RegionWeights, RoundTrips, SlotTable, WIDTH_MAX};
@@ -67,8 +68,24 @@ impl<'a> TableInputs<'a> {
         let (candidates, width) = policy.resolve(all);
         let demand = policy.follows.as_ref().map(|_| demand.unwrap_or_default());
         let goal = if demand.is_some() { Goal::Both } else { Goal::FirstRead };
-        let per_region = policy.per_region.filter(|_| policy.replicas.is_some()).map_or(1, usize::from).max(1);
+        let per_region = match (policy.replicas, policy.per_region) {
+            (Some(_), Some(each)) => usize::from(each.max(1)),
+            _ => 1,
+        };
         Self { candidates: candidates.into(), weights: RegionWeights::default(), width, goal, round_trips, per_region, demand }
+    }
+
+    /// The same for a strong namespace (P9). With many replicas, no choice of regions brings a majority much nearer.
+    #[must_use]
+    pub fn of_strong_policy(all: &[Candidate], policy: &Policy, round_trips: &'a RoundTrips, demand: Option<Demand>) -> Self {
+        let mut inputs = Self::of_policy(all, policy, round_trips, demand);
+        if policy.per_region.is_none() {
+            inputs.width = odd_within(inputs.width, inputs.candidates.len());
+        }
+        if inputs.width <= WIDTH_MAX {
+            inputs.goal = Goal::Majority;
+        }
+        inputs
     }
 
     /// Multiplies the capacities in each region by its factor.

@@ -60,6 +60,8 @@
 //! **P8.** An eventual namespace with a [`Policy`] has the table of that policy ([`PolicyTables`]). One that follows its [`Demand`] has no
 //! rule for continents and no load cap, apart from the space in each region.
 //!
+//! **P9.** A strong namespace with a policy has a table of its own from the next epoch on ([`StrongTables`]).
+//!
 //! # Phases
 //!
 //! All slots of a class are STABLE in epoch e until the council begins the next epoch. Each slot whose replica set changes then becomes
@@ -87,6 +89,7 @@ mod score;
 mod share;
 mod slot;
 mod spread;
+mod strong_tables;
 mod table;
 mod topology;
 mod weight_tracker;
@@ -103,6 +106,7 @@ pub use policy_tables::{POLICIES_MAX, POLICY_REPLICAS_MAX, PolicyAssignments, Po
 pub use quorum::strong_width;
 pub use recovery::Cut;
 pub use slot::{InvalidSlotSet, SlotSet, slot_of};
+pub use strong_tables::{STRONG_POLICIES_MAX, StrongTable, StrongTables};
 pub use table::{InvalidTable, MEMBERS_MAX, POLICY_WIDTH_MAX, Replicas, SlotTable, WIDTH_MAX};
 pub use weight_tracker::{WeightOptions, WeightTracker};
 pub use weights::{InvalidStep, RegionWeights, RoundTrips, WeightStep};

@@ -116,6 +116,12 @@ impl Policy {
         all.iter().any(|candidate| self.allows(&candidate.region))
     }
 
+    /// How many replicas a slot has at most with these nodes.
+    #[must_use]
+    pub fn replica_count(&self, all: &[Candidate]) -> usize {
+        self.resolve(all).1.into()
+    }
+
     /// The nodes that get replicas, and how many replicas a slot has. If the cluster has shrunk, they come as close to the policy as they
     /// can. Only if no allowed region is left do all nodes count.
     pub(crate) fn resolve(&self, all: &[Candidate]) -> (Vec<Candidate>, u8) {

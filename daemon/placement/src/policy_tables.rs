@@ -43,6 +43,8 @@ pub struct PolicyAssignments {
     pub default_replicas: BTreeMap<Namespace, u8>,
     /// The tables on which new namespaces start.
     pub first_tables: BTreeMap<Policy, SlotTable>,
+    /// The policies of strong namespaces (P9).
+    pub strong: BTreeMap<Namespace, Policy>,
 }
 
 /// All groups. A namespace that is in none uses the default table.

@@ -13,7 +13,11 @@ const REPLICAS_MAX: u8 = 5;
 /// every committed write. The price is that both must be up until a third node joins.
 #[must_use]
 pub fn strong_width(requested: u8, nodes: usize) -> u8 {
-    let wanted = (requested.max(1) | 1).min(REPLICAS_MAX);
+    odd_within((requested.max(1) | 1).min(REPLICAS_MAX), nodes)
+}
+
+/// `wanted`, or with fewer nodes the largest odd number of them. Two nodes are both used.
+pub(crate) fn odd_within(wanted: u8, nodes: usize) -> u8 {
     match u8::try_from(nodes) {
         Ok(nodes) if nodes < wanted && nodes > 2 => (nodes - 1) | 1,
         Ok(nodes) => nodes.min(wanted),

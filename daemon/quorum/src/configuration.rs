@@ -5,7 +5,7 @@ use std::ops::{BitOr, BitOrAssign};
 use isochrone_ident::{Epoch, Slot};
 use serde::{Deserialize, Serialize};
 
-use crate::{Member, Phase, TableHash};
+use crate::{Member, Phase, SlotState, TableHash};
 
 /// A member of a replica set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -166,6 +166,19 @@ impl Configuration {
     #[must_use]
     pub fn joined(&self, member: Member) -> Option<Epoch> {
         self.replicas().find(|replica| replica.member == member).map(|replica| replica.joined)
+    }
+
+    /// Whether the keys that `member` held when its slot had the state `earlier` still count, because it has been in every set since (Q4).
+    #[must_use]
+    pub fn keeps_keys(&self, member: Member, earlier: &SlotState) -> bool {
+        let newest_set = earlier.phase.next().epoch();
+        earlier.joined.is_some() && self.joined(member).is_some_and(|joined| joined <= newest_set)
+    }
+
+    /// Whether the slot is moving to other members. If it only has the phase of another table's move, there is nothing to certify.
+    #[must_use]
+    pub fn changes_members(&self) -> bool {
+        self.next.as_ref().is_some_and(|next| next.len() != self.current.len() || self.members().count() != next.len())
     }
 
     fn replicas(&self) -> impl Iterator<Item = &Replica> {

@@ -78,6 +78,8 @@
 //!   ([`Act::Expire`]).
 //! - **Q18** A slot promise grants each key of the slot once, within one phase and one incarnation ([`Proposer::acquire`]). Slot ballots
 //!   have odd counters and key ballots have even ones, so the two never collide.
+//! - **Q21** A namespace may have replica sets of its own ([`SlotTables`]). The rules apply to each table separately, but the tables of a
+//!   slot share its phase, and at each acceptor its floor and promise. Only keys of the default table are granted.
 //!
 //! Q17 (reads from local copies) needs nothing from this crate.
 //!
@@ -118,6 +120,7 @@ mod proposer;
 mod registers;
 mod route;
 mod saga;
+mod tables;
 mod transaction;
 
 pub use acceptor::{Acceptor, AcceptorOptions, Effects, Row, SlotState, View, WriteSequence};
@@ -148,6 +151,7 @@ pub use saga::{
     DriveOutcome, Saga, SagaAct, SagaId, SagaOptions, SagaStanding, SagaStep, StepOutcome, StepRequest, StepStanding, StepWay, Steps,
     begin_saga, cancel_saga, drive_saga, look_at_saga, sagas_namespace,
 };
+pub use tables::{OwnTables, SlotTables, id_in_namespace};
 pub use transaction::{
     ActionResult, Age, Attempt, Committed, Condition, Intent, KeptAnswer, Operation, PendingCleanup, PlaceIntent, Settle, Standing,
     TransactionAction, TransactionAnswer, TransactionFailure, TransactionId, TransactionOptions, TransactionRecord, TransactionRequest,

@@ -7,7 +7,8 @@ use futures_util::future::select;
 use isochrone_ident::WallMicros;
 
 use crate::{
-    AcceptSent, Change, Content, Envelope, Failure, KeyName, Outcome, Proposal, ProposalKind, RequestId, Revision, SessionId, Verdict,
+    AcceptSent, Change, Content, Envelope, Failure, KeyName, Outcome, Proposal, ProposalKind, RequestId, Revision, SessionId,
+    TransactionRequest, Verdict,
 };
 
 /// The environment of a procedure (a lock, transaction or saga operation). All clocks, networking and randomness are behind this trait, so
@@ -83,6 +84,13 @@ pub trait Registers: Sync {
     fn draw_near(&self, name: impl Fn(u128) -> KeyName + Send) -> u128 {
         let _ = name;
         self.draw()
+    }
+
+    /// Returns the id under which to store a transaction's record, which may move it to the table of its keys (Q21). For a request with an
+    /// idempotency key, the result must be the same at every daemon and at all times.
+    fn record_id(&self, id: u128, request: &TransactionRequest) -> u128 {
+        let _ = request;
+        id
     }
 }
 

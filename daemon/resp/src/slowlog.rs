@@ -62,6 +62,9 @@ impl Client {
             Some(ServerVerb::Auth | ServerVerb::Hello) => arguments = &arguments[..1],
             _ => {}
         }
+        if self.service.database(self.selected).is_some_and(|database| self.service.backend.keeps_no_values(&database)) {
+            arguments = &arguments[..arguments.len().min(1)];
+        }
         let names = lock(&self.record.names);
         let mut entries = lock(&self.service.slow_log.entries);
         let entry = vec![

@@ -46,7 +46,7 @@ pub fn runs_twice(seeds: &Range<u64>, seed: u64) -> bool {
 /// Logging is off unless `RUST_LOG` is set, because the injected faults cause constant warnings.
 pub fn start_logging() {
     let filter = tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| "off".into());
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).try_init().ok();
 }
 
 /// No thread-local state of an earlier run may change the next.

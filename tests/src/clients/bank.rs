@@ -117,7 +117,7 @@ impl Client {
         let wait_ms = if self.rng.random() { 3_000 } else { 0 };
         let body = json!({"owner": format!("client {}", self.number), "ttl_ms": TTL.as_millis() as u64, "wait_ms": wait_ms});
         let asked = elapsed();
-        let Some(response) = self.ask(post("/v1/locks/door", &body, &[])).await else { return };
+        let Some(response) = self.ask(post("/v1/locks/bank/door", &body, &[])).await else { return };
         let held: Value = serde_json::from_slice(&response.body).unwrap_or_default();
         let (Some(token), Some(lease)) = (held["token"].as_u64(), held["lease"].as_str()) else { return };
         // The daemon renews a waiter's lease while it waits, so only the response says how much of it is left.
@@ -131,7 +131,7 @@ impl Client {
         }
         self.record_release(token);
         if self.rng.random_ratio(2, 3) {
-            self.ask(request(Method::DELETE, &format!("/v1/locks/door?lease={lease}"), &[], bytes::Bytes::new())).await;
+            self.ask(request(Method::DELETE, &format!("/v1/locks/bank/door?lease={lease}"), &[], bytes::Bytes::new())).await;
         } else if self.rng.random() {
             // Write after the lease has expired, like a client that was paused. Fencing exists for this case.
             tokio::time::sleep(TTL * 2).await;
@@ -169,7 +169,7 @@ impl Client {
     /// Makes a fenced write. It must not be accepted after a write with a higher token.
     async fn write(&mut self, token: u64) {
         let before = lock(&self.shared.observed_lock).written;
-        let headers = [("isochrone-fence", format!("door={token}"))];
+        let headers = [("isochrone-fence", format!("bank/door={token}"))];
         let call = request(Method::PUT, "/v1/kv/bank/room", &headers, token.to_string().into());
         if self.ask(call).await.is_some() {
             if token < before {

@@ -196,7 +196,8 @@ fn c9_a_new_replica_that_must_evict_hot_keys_keeps_those_that_are_still_read() {
             }
             // What is still in the operation log would reach the new replica in one burst.
             pause(5_000).await;
-            let read = format!("MGET {}", Vec::from_iter((60..90).map(|key| format!("key{key}"))).join(" "));
+            // The first burst makes space for one page of each concurrent fetch. That takes its oldest keys, up to about key80.
+            let read = format!("MGET {}", Vec::from_iter((100..130).map(|key| format!("key{key}"))).join(" "));
             assert!(!send(&s, 2, CACHE, &read).await.contains("nil"));
             let keep_reading = async {
                 for _ in 0..400 {

@@ -7,7 +7,7 @@ use futures_util::future::{join, join_all};
 use http::Method;
 use isochrone_edge::Operator;
 use isochrone_ident::{Key, Namespace};
-use isochrone_node::Mutation;
+use isochrone_node::{Mutation, NodeOptions};
 use isochrone_simulator::shape::Shape;
 use tests::redis::{CACHE, CLUSTER_FILE, DATA};
 use tests::run::Plan;
@@ -216,6 +216,41 @@ fn q9_a_repeated_strong_read_does_not_transfer_the_value_again() {
             assert!(received_bytes(&s) - before < 50_000, "{} bytes", received_bytes(&s) - before);
         }
     });
+}
+
+#[test]
+fn q22_a_strong_value_travels_once_for_forty_first_readers() {
+    let received = |mutation, copies_bytes_is_zero| {
+        let tune: fn(&mut NodeOptions) = if copies_bytes_is_zero { |options| options.strong.copies_bytes = 0 } else { |_| {} };
+        play(&Plan { shape: Some(Shape::of(5, 1, false, 1)), tune: Some(tune), ..scripted(mutation) }, async |s| {
+            s.settle_with_slots().await;
+            let key = format!("strong/{}", remote_keys(&s, "strong", 1).await[0]);
+            let value = "a".repeat(20_000);
+            s.put(0, &key, &value).await;
+            pause(30_000).await;
+            let before = received_bytes(&s);
+            assert!(join_all((0..40).map(|_| s.value(REMOTE, &key))).await.iter().all(|read| *read == value));
+            received_bytes(&s) - before
+        })
+    };
+    let [once, uncached, planted] = [received(None, false), received(None, true), received(Some(Mutation::RecordFromEach), false)];
+    assert!(once < 40_000 && uncached < 60_000 && planted > 800_000, "{once}, {uncached} and {planted} bytes");
+}
+
+#[test]
+fn q22_strong_reads_succeed_whichever_replica_dies_before_it_sends_the_value() {
+    for dying in 0..3 {
+        five_regions(None, async move |s| {
+            let name = remote_keys(&s, "strong", 1).await.remove(0);
+            let key = format!("strong/{name}");
+            let value = "a".repeat(20_000);
+            s.put(0, &key, &value).await;
+            pause(2_000).await;
+            s.kill(replicas(&s, "strong", &name).await[dying]);
+            let (reads, took) = timed(join_all((0..10).map(|_| s.value(REMOTE, &key)))).await;
+            assert!(reads.iter().all(|read| *read == value) && took < Duration::from_millis(1_500), "replica {dying}: {took:?}");
+        });
+    }
 }
 
 /// Daemons 0 and 3 share a region.

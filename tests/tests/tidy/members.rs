@@ -48,7 +48,7 @@ pub(crate) const MEMBERS: &[Member] = &[
         path: "daemon/quorum",
         package: "isochrone-quorum",
         imports: &[],
-        crates: Some(&["bytes", "foldhash", "futures-util", "hashbrown", "serde", "thiserror"]),
+        crates: Some(&["bytes", "foldhash", "futures-util", "hashbrown", "serde", "thiserror", "xxhash-rust"]),
         barred: &[],
     },
     Member {

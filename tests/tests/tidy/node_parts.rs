@@ -21,6 +21,8 @@ const LADDER: &[&str] = &[
     "operator",
     "components",
     "admin",
+    "execute",
+    "routing",
     "backend",
     "service",
     "meters",

@@ -276,6 +276,12 @@ pub trait RedisBackend: Send + Sync + 'static {
         self.channels().deliver(ns, &channel, &payload);
     }
 
+    /// Whether this daemon may keep none of the database's values, not even in its slow log (P10).
+    #[doc(hidden)]
+    fn keeps_no_values(&self, _database: &RedisDatabase) -> bool {
+        false
+    }
+
     /// Whether one command may wait for these keys. Otherwise it fails.
     #[doc(hidden)]
     fn can_block_on(&self, _database: &RedisDatabase, _keys: &[Key]) -> bool {

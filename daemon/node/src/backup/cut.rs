@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use isochrone_council::ClusterState;
 use isochrone_ident::{Hlc, NodeId};
-use isochrone_quorum::{Configuration, Votes};
+use isochrone_quorum::{Configuration, SlotTables, Votes};
 use tokio::time::Instant;
 
 use super::peers::PeerRequest;
@@ -25,9 +25,9 @@ pub(super) fn quorum_among(slot: &Configuration, nodes: &[NodeId]) -> Result<Vec
     Err(BackupError::TooFewReplicas(slot.slot))
 }
 
-fn check_quorums(slots: &[Arc<Configuration>], nodes: &[NodeId]) -> Result<(), BackupError> {
+fn check_quorums(slots: &[Arc<SlotTables>], nodes: &[NodeId]) -> Result<(), BackupError> {
     slots.first().ok_or(BackupError::Moving)?;
-    slots.iter().try_for_each(|slot| quorum_among(slot, nodes).map(drop))
+    slots.iter().flat_map(|tables| tables.iter()).try_for_each(|slot| quorum_among(slot, nodes).map(drop))
 }
 
 /// Takes a cut (B1). Members are probed first, so that the pause does not wait for a dead one.

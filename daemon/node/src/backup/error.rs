@@ -36,6 +36,8 @@ pub(crate) enum BackupError {
     ImageGone,
     #[error("there is no namespace `{0}`")]
     NoNamespace(Namespace),
+    #[error("namespace `{0}` stays in its regions, and this daemon is outside them: restore it through a daemon in one of its `regions`")]
+    Outside(Namespace),
     #[error("the content of key {0} does not match its type or its namespace's mode")]
     TypeMismatch(Key),
     #[error("the value of {0} is longer than `limits.value_bytes`")]
@@ -63,7 +65,7 @@ impl From<BackupError> for OperatorRefusal {
         let text = error.to_string();
         match error {
             BackupError::Decode(_) | BackupError::TypeMismatch(_) | BackupError::TooLong(_) => Self::Invalid(text),
-            BackupError::ImageGone => Self::Conflict(text),
+            BackupError::ImageGone | BackupError::Outside(_) => Self::Conflict(text),
             BackupError::Refused(refusal) if matches!(*refusal, Refusal::StoreFull { .. }) => Self::Conflict(text),
             _ => Self::Unfinished(text),
         }

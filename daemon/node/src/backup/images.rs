@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use isochrone_ident::{Slot, lock};
-use isochrone_quorum::{Configuration, KeyName, Member};
+use isochrone_quorum::{KeyName, Member, SlotTables};
 use isochrone_store::StrongImage;
 use tokio::time::Instant;
 
@@ -17,7 +17,7 @@ const IMAGES_MAX: usize = 4;
 /// A snapshot, with each slot's configuration at the time it was taken.
 pub(super) struct LeasedImage {
     pub(super) image: StrongImage,
-    pub(super) slots: Vec<Arc<Configuration>>,
+    pub(super) slots: Vec<Arc<SlotTables>>,
     pub(super) me: Member,
 }
 
@@ -29,9 +29,12 @@ impl LeasedImage {
         from: &KeyName,
         mut visit: impl FnMut(&KeyName, ImagedRegister) -> bool,
     ) -> Result<(), BackupError> {
-        let joined = self.slots.get(slot.index()).and_then(|slot| slot.joined(self.me)).ok_or(BackupError::Moving)?;
+        let configuration = self.slots.get(slot.index()).ok_or(BackupError::Moving)?.of_key(from);
+        if configuration.joined(self.me).is_none() {
+            return Err(BackupError::Moving);
+        }
         // Q4: skip data from an earlier membership of the slot, which was about to be wiped.
-        if self.image.slot(slot).is_some_and(|state| state.joined == Some(joined)) {
+        if self.image.slot(slot).is_some_and(|state| configuration.keeps_keys(self.me, &state)) {
             self.image
                 .walk(slot, from, &mut |name, state| state.accepted.as_ref().is_none_or(|held| visit(name, ImagedRegister::of(held))))?;
         }

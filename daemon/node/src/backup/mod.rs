@@ -55,6 +55,7 @@ use peers::PeerRequest;
 pub use steps::{BackupStep, ClusterSurvey, EntryPage, IMAGE_LEASE, PageCursor, PageSource, StrongCut};
 
 use crate::cluster::local::LocalNode;
+use crate::cluster::residency::Residency;
 use crate::cluster::stamp::WriteStamps;
 use crate::cluster::traffic::RegionTraffic;
 use crate::cluster::view::ClusterView;
@@ -178,6 +179,9 @@ pub(crate) fn describe_restore_step(body: &[u8]) -> Option<String> {
 
 async fn write(context: &Arc<BackupService>, ns: Namespace, entries: Vec<BackupEntry>) -> Result<(), BackupError> {
     let mode = context.local.view.load().namespace(&ns).map(|spec| spec.mode).ok_or_else(|| BackupError::NoNamespace(ns.clone()))?;
+    if context.local.residency([&ns]).await? == Residency::Outside {
+        return Err(BackupError::Outside(ns));
+    }
     entries.iter().try_for_each(|entry| check_entry(&ns, entry, context.local.options.value_bytes))?;
     if mode == Mode::Eventual {
         return tokio::spawn(write_eventual::write(Arc::clone(context), ns, entries)).await.map_err(|_| BackupError::Stopping)?;

@@ -1,11 +1,13 @@
 //! Assembles one page of a namespace from its replicas.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use isochrone_ident::{Key, Kind, Namespace, NodeId, SLOTS, Slot};
 use isochrone_placement::slot_of;
+use isochrone_quorum::{KeyName, SlotTables};
 
 use super::cut::quorum_among;
 use super::peers::PeerRequest;
@@ -87,9 +89,13 @@ impl PageReader<'_> {
         Ok(assignment)
     }
 
+    fn tables(&self, cut: u128, slot: Slot) -> Result<Arc<SlotTables>, BackupError> {
+        self.cx.state.images.renew(cut)?.slots.get(slot.index()).cloned().ok_or(BackupError::Moving)
+    }
+
     fn replicas(&self, slot: Slot, nodes: &[NodeId]) -> Result<Vec<NodeId>, BackupError> {
         if let Some(cut) = self.source.cut {
-            return quorum_among(self.cx.state.images.renew(cut)?.slots.get(slot.index()).ok_or(BackupError::Moving)?, nodes);
+            return quorum_among(self.tables(cut, slot)?.of_namespace(&self.ns), nodes);
         }
         let (view, wanted) = (self.cx.view.load(), if self.source.is_lagging { nodes.len() } else { 1 });
         let replicas: Vec<_> = nodes.iter().copied().filter(|&node| view.is_full(node, &self.ns, slot)).take(wanted).collect();
@@ -110,8 +116,10 @@ impl PageReader<'_> {
 
     async fn lookup(&self, ns: Namespace, key: Key) -> Result<ImagedRegister, BackupError> {
         let slot = slot_of(&ns, key.as_bytes());
+        let tables = self.tables(self.source.cut.ok_or(BackupError::ImageGone)?, slot)?;
+        let quorum = quorum_among(tables.of_key(&KeyName { namespace: ns.clone(), key: key.clone() }), &self.source.nodes)?;
         let ask = PeerRequest::Look(self.source.cut, ns, EntryPlace { slot, kind: Kind::Value, key });
-        let asked = self.replicas(slot, &self.source.nodes)?.into_iter().map(|node| self.cx.ask::<Option<ReplicaRow>>(node, &ask));
+        let asked = quorum.into_iter().map(|node| self.cx.ask::<Option<ReplicaRow>>(node, &ask));
         match try_join_all(asked).await?.into_iter().flatten().reduce(ReplicaRow::join) {
             Some(ReplicaRow::Strong(register)) => Ok(*register),
             _ => Ok(ImagedRegister::default()),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use isochrone_ident::{Namespace, lock};
-use isochrone_placement::{Demand, PolicyTables};
+use isochrone_placement::{Demand, Policy};
 use tokio::time::Instant;
 
 /// A rate is the mean over this time. Traffic that goes round the world once a day then looks steady, and moves nothing.
@@ -43,14 +43,14 @@ impl FollowedTraffic {
     }
 
     /// Starts and stops counting as the policies say.
-    pub(crate) fn adopt(&self, policies: &PolicyTables) {
+    pub(crate) fn adopt<'a>(&self, policies: impl IntoIterator<Item = (&'a Namespace, &'a Policy)>) {
         let known = self.histories.load();
         let new = || Arc::new(RequestHistory { total: AtomicU64::new(0), samples: Mutex::new(VecDeque::from([(Instant::now(), 0)])) });
         let mut histories = BTreeMap::new();
-        for group in policies.groups() {
-            let Some(followed) = &group.policy.follows else { continue };
+        for (ns, policy) in policies {
+            let Some(followed) = &policy.follows else { continue };
             let history = Arc::clone(histories.entry(followed.clone()).or_insert_with(|| known.get(followed).cloned().unwrap_or_else(new)));
-            histories.extend(group.namespaces.iter().map(|ns| (ns.clone(), Arc::clone(&history))));
+            histories.insert(ns.clone(), history);
         }
         self.is_used.store(!histories.is_empty(), Ordering::Relaxed);
         self.histories.store(Arc::new(histories));
@@ -74,8 +74,6 @@ impl FollowedTraffic {
 
 #[cfg(test)]
 mod tests {
-    use isochrone_placement::{ClassPlacement, Policy, PolicyAssignments};
-
     use super::*;
 
     #[tokio::test(start_paused = true)]
@@ -83,10 +81,8 @@ mod tests {
         let ns = Namespace::new("data").expect("a name");
         let mut policy = Policy::default();
         policy.follows = Some(ns.clone());
-        let mut assignments = PolicyAssignments::default();
-        assignments.policies.insert(ns.clone(), policy);
         let traffic = FollowedTraffic::default();
-        traffic.adopt(&PolicyTables::default().assigned(&ClassPlacement::default(), &assignments));
+        traffic.adopt([(&ns, &policy)]);
         for step in 0..3 * 96 {
             if step % 96 < 32 {
                 traffic.count(&ns);

@@ -22,5 +22,7 @@ pub(crate) const REDIS_NOTICES: u32 = 8;
 pub(crate) const LATENCY_TABLES: u32 = 8;
 /// The first cluster format with small hedges, copies of a daemon's own writes, partial watermarks and fences of forwarded batches.
 pub(crate) const REMOTE_CACHING: u32 = 8;
+/// The first cluster format in which a slot's owner reports that a forwarded write failed because of other writers.
+pub(crate) const OUTBID_OWNERS: u32 = 8;
 /// The highest cluster format that this build can write.
 pub(crate) const FORMAT_MAX: u32 = 8;

@@ -31,6 +31,8 @@ use crate::cluster::view::{ClusterView, parse_file};
 use crate::options::Environment;
 use crate::options::{Mutation, NodeOptions};
 
+pub(crate) const REACHABILITY_POLL: Duration = Duration::from_millis(100);
+
 /// A cluster file that was submitted to this node, parsed.
 #[derive(Clone)]
 pub(crate) struct PreparedFile {
@@ -71,6 +73,7 @@ pub(crate) struct LocalNode {
     pub(crate) format: Arc<AtomicU32>,
     pub(crate) lookups: super::lookups::NamespaceLookups,
     pub(crate) home: HomeState,
+    pub(crate) relays: super::relay::RelayState,
 }
 
 impl LocalNode {
@@ -107,6 +110,13 @@ impl LocalNode {
     pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
         node == self.id()
             || (self.mesh.is_connected(node) && self.mesh.peers().get(node).is_some_and(|peer| peer.link.state != LinkState::Silent))
+    }
+
+    /// Returns once a daemon is not [reachable](Self::is_reachable).
+    pub(crate) async fn until_unreachable(&self, node: NodeId) {
+        while self.is_reachable(node) {
+            tokio::time::sleep(REACHABILITY_POLL).await;
+        }
     }
 
     /// Whether the council lists this node as a member.

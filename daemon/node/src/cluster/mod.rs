@@ -16,6 +16,8 @@ pub(crate) mod lookups;
 pub(crate) mod peers;
 pub(crate) mod pieces;
 pub(crate) mod policies;
+pub(crate) mod relay;
+pub(crate) mod residency;
 pub(crate) mod sessions;
 pub(crate) mod slot_locks;
 pub(crate) mod stamp;

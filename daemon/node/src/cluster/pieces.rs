@@ -4,7 +4,7 @@
 //! without a size limit.
 
 use bytes::Bytes;
-use isochrone_gossip::{ANSWER_TOO_LONG, Call, CallError, PeerBytes, Traffic};
+use isochrone_gossip::{ANSWER_TOO_LONG, Call, CallError, ChannelReceiver, ChannelSender, PeerBytes, Traffic};
 use isochrone_ident::NodeId;
 use tokio::time::timeout;
 
@@ -37,6 +37,26 @@ pub(crate) fn gather(whole: &mut Vec<u8>, piece: &[u8], frame_bytes: usize) -> R
     }
     whole.extend_from_slice(piece);
     Ok(())
+}
+
+/// Sends a message in pieces. An empty one ends it.
+pub(crate) async fn send_pieces(out: &mut ChannelSender, whole: &Bytes) -> Result<(), ExchangeError> {
+    for piece in Vec::from_iter(pieces(whole)).into_iter().chain([Bytes::new()]) {
+        out.send(piece).await?;
+    }
+    Ok(())
+}
+
+/// Receives what [`send_pieces`] sends.
+pub(crate) async fn receive_pieces(incoming: &mut ChannelReceiver, frame_bytes: usize) -> Result<PeerBytes, ExchangeError> {
+    let mut whole = Vec::new();
+    loop {
+        match incoming.message().await? {
+            Some(piece) if piece.is_empty() => return Ok(piece.with(whole.into())),
+            Some(piece) => gather(&mut whole, &piece, frame_bytes)?,
+            None => return Err(ExchangeError::Protocol("a multi-frame message was interrupted")),
+        }
+    }
 }
 
 impl LocalNode {

@@ -9,12 +9,13 @@ use isochrone_config::Mode as NamespaceMode;
 use isochrone_config::{ByteSize, ClusterSpec, NamespaceSpec, Retention};
 use isochrone_council::{ClusterFile, ClusterState, Hints, Member, choose};
 use isochrone_ident::{Epoch, Namespace, NodeId, Slot};
-use isochrone_placement::{Placement, PolicyTables, Replicas, slot_of, strong_width};
+use isochrone_placement::{Placement, PolicyTables, Replicas, StrongTables, slot_of, strong_width};
 use isochrone_replica::{ClusterTag, Session};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::format::CACHE_DATABASES;
 use super::layout::{ReplicaLayout, TableLayouts, TableNamespaces};
+use super::residency::{Residency, restricted_namespaces};
 
 /// The cluster as of one council decision.
 #[derive(Debug, Clone)]
@@ -39,6 +40,10 @@ pub(crate) struct ClusterView {
     pub(crate) placement: Arc<Placement>,
     /// The tables of the namespaces that have a policy (P8).
     pub(crate) policies: Arc<PolicyTables>,
+    /// The same for strong namespaces (P9).
+    pub(crate) strong_policies: Arc<StrongTables>,
+    /// The namespaces whose values this node may not handle (P10).
+    pub(super) restricted: BTreeMap<Namespace, Residency>,
     /// What is missing before the cluster survives the loss of as many members as its size allows (C3).
     pub(crate) missing_redundancy: Option<MissingRedundancy>,
     /// The other members in this node's region.
@@ -161,6 +166,7 @@ impl ClusterView {
         let neighbours = state.members.values().filter(|member| member.node != me && Some(&member.region) == region);
         Self {
             removals,
+            restricted: restricted_namespaces(state, &spec, me),
             neighbours: neighbours.map(|member| member.node).collect(),
             missing_redundancy: missing_redundancy(state),
             redis_databases: spec.redis_databases().into_iter().map(redis_database).collect(),
@@ -179,6 +185,7 @@ impl ClusterView {
             spec,
             placement: Arc::clone(&state.placement),
             policies: Arc::clone(&state.policies),
+            strong_policies: Arc::clone(&state.strong_policies),
             me,
         }
     }

@@ -189,10 +189,12 @@ impl ReadPath {
         if !view.is_full(self.local.id(), ns, slot) {
             return Err(ExchangeError::NotReplica);
         }
-        let ticket = opening.and_then(|opening| self.copies.ticket(peer, opening, slot, watermark, view.served_fingerprint()));
+        let mut ticket = opening.and_then(|opening| self.copies.ticket(peer, opening, slot, watermark, view.served_fingerprint()));
         let record = self.store.get(slot, ns, kind, key.as_bytes())?;
         // If the served slots have changed, the record may be about to be swept from the store.
-        let ticket = ticket.filter(|_| self.local.view.load().served_fingerprint() == view.served_fingerprint());
+        if self.local.view.load().served_fingerprint() != view.served_fingerprint() {
+            ticket = None;
+        }
         Ok(ReadResponse { record, age_ms: self.watermarks.age_ms(&view, ns), region: self.local.me.region.clone(), ticket })
     }
 }

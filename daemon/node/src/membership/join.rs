@@ -261,7 +261,7 @@ pub(crate) async fn adopt(context: &ClusterMembership, admission: &PeerAdmission
     // Publish the view first. A stream that starts in between then selects records by the new view, whichever pass it is in.
     context.local.view.store(Arc::clone(&new));
     context.eraser.forget_unlisted(&new);
-    context.local.traffic.followed().adopt(&new.policies);
+    context.local.traffic.followed().adopt(state.namespace_policies());
     if state.is_founded() {
         context.store.set_cache_policies(cache_policies(&new.spec));
     }

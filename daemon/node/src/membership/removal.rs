@@ -183,8 +183,7 @@ pub(super) async fn move_out(
         return Ok(is_needed.then_some(DepartureProgress::Removing));
     }
     let staying = council.next_tables(&state).without(&(&state.moved_away() | &[node].into())).candidates;
-    if let Some(group) = state.policies.groups().iter().find(|group| !staying.is_empty() && !group.policy.has_candidate(&staying)) {
-        let namespace = group.namespaces.first().map_or("", |ns| ns.as_str());
+    if let Some((namespace, _)) = state.namespace_policies().find(|(_, policy)| !staying.is_empty() && !policy.has_candidate(&staying)) {
         let reason = format!("node {node} is the last daemon in the `regions` of namespace {namespace}: change that setting first");
         return Err(OperatorRefusal::Conflict(reason));
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isochrone_command::admin::{Applied, ApplyRequest, OperatorRefusal};
-use isochrone_config::{Change, ClusterSpec, Mode, NamespaceSpec, REPLICAS_MAX, Scope};
+use isochrone_config::{Change, ClusterSpec, NamespaceSpec, REPLICAS_MAX, Scope};
 use isochrone_council::{ClusterState, Command, Member, ProposeError, Refusal};
 use isochrone_ident::{Namespace, SLOTS};
 use isochrone_placement::{PolicyAssignments, SlotTable};
@@ -93,7 +93,9 @@ impl AdminService {
             let held_bytes = members.iter().flatten().map(|(_, uses)| uses[index].held_bytes).fold(0, u64::saturating_add);
             let plan = isochrone_placement::plan(old, new, |_| (0, 0));
             let mib = held_bytes as f64 / (1 << 20) as f64 * plan.moved.slots as f64 / (old.depth().max(1) * usize::from(SLOTS)) as f64;
-            format!("~ namespace {name}: {} of its {} replicas of slots move, about {mib:.1} MiB", plan.moved.slots, plan.total.slots)
+            // The strong store counts the bytes of all its namespaces together.
+            let bound = if self.local.view.load().is_strong(name) { "at most" } else { "about" };
+            format!("~ namespace {name}: {} of its {} replicas of slots move, {bound} {mib:.1} MiB", plan.moved.slots, plan.total.slots)
         };
         placement.moves.iter().enumerate().map(describe).collect()
     }
@@ -180,7 +182,7 @@ fn validate(
         required_level: spec.required_level(&stored),
         current_level: current.required_level(&state.file.text).map_or(0, |(level, _)| level),
         text: stored,
-        has_policies: !placement.assignments.policies.is_empty() || !state.policies.groups().is_empty(),
+        has_policies: placement.assignments != PolicyAssignments::default() || state.namespace_policies().next().is_some(),
         placement,
         current_revision: state.file.revision,
         changes,
@@ -198,7 +200,10 @@ fn describe_changes(changes: &[Change], current: &ClusterSpec, next: &ClusterSpe
         if let Change::NamespaceAdded(spec) = change
             && next.placement(&spec.name).is_some()
         {
-            *line = format!("+ namespace {} (mode eventual, kind {}, {})", spec.name, spec.keeping.as_str(), policy_of(next, spec));
+            let stays = if next.placement(&spec.name).is_some_and(|placement| placement.stays_in_regions) { ", staying there" } else { "" };
+            let mode = spec.mode.as_str();
+            let kind = spec.keeping.as_str();
+            *line = format!("+ namespace {} (mode {mode}, kind {kind}, {}{stays})", spec.name, policy_of(next, spec));
         }
     }
     lines
@@ -252,9 +257,7 @@ fn ineffective_token_notes(spec: &ClusterSpec, asks_for_tokens: bool) -> Vec<Str
 fn rejection_reason(change: &Change, spec: &ClusterSpec) -> Option<String> {
     match change {
         Change::ModeRefused { .. } => Some(change.to_string()),
-        Change::NamespaceChanged { name, field, .. }
-            if *field == "kind" || (*field == "replicas" && spec.namespace(name).is_some_and(|ns| ns.mode == Mode::Strong)) =>
-        {
+        Change::NamespaceChanged { name, field: field @ ("kind" | "stay_in_regions"), .. } => {
             Some(format!("namespace {name}: `{field}` is fixed while the namespace exists; create a new namespace and copy the keys"))
         }
         // A table that was left out by mistake must not delete data, even with `--yes`.

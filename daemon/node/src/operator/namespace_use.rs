@@ -48,6 +48,12 @@ impl AdminService {
         };
         let use_of = |ns: &Namespace| {
             let (requests, seconds) = self.local.traffic.followed().requests(ns);
+            if view.is_strong(ns) {
+                // The strong store has one total for all namespaces.
+                let held_bytes = self.strong_path.strong.store.stats().bytes;
+                let room_bytes = held_bytes.max((FULLNESS_MAX * self.local.options.disk_bytes_max as f64) as u64);
+                return NamespaceUse { requests, seconds, held_bytes, room_bytes };
+            }
             let held_bytes = bytes_where(&|other| other == ns || (ns.as_str() == CACHE && is_cache_database(other.as_str())));
             let room_bytes = if !view.is_evictable(ns) {
                 held_bytes + ((FULLNESS_MAX - self.store.durable_usage()) * self.local.options.disk_bytes_max as f64) as u64
@@ -83,9 +89,8 @@ impl AdminService {
     pub(crate) async fn follow_traffic(self: Arc<Self>) {
         let mut changed = self.local.view_changed.subscribe();
         let followed = || {
-            Vec::from_iter(BTreeSet::from_iter(
-                self.local.view.load().policies.groups().iter().filter_map(|group| group.policy.follows.clone()),
-            ))
+            let state = self.local.council.state();
+            Vec::from_iter(BTreeSet::from_iter(state.namespace_policies().filter_map(|(_, policy)| policy.follows.clone())))
         };
         while changed.wait_for(|_| !followed().is_empty()).await.is_ok() {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -96,7 +101,8 @@ impl AdminService {
                 let Some(members) = self.poll_use(&namespaces).await.into_iter().collect::<Option<Vec<_>>>() else { continue };
                 let view = self.local.view.load();
                 for (index, ns) in namespaces.into_iter().enumerate() {
-                    let replicas = view.layout(&ns).class.current().depth();
+                    let replicas =
+                        view.strong_policies.tables().get(&ns).map_or(view.layout(&ns).class, |table| &table.class).current().depth();
                     let demand = demand_of(members.iter().map(|(region, uses)| (region, uses[index])), replicas);
                     demands.extend(demand.map(|demand| (ns, demand)));
                 }

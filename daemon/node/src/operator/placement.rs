@@ -82,8 +82,9 @@ impl AdminService {
             let mut policy = policy_of(&view.spec, spec);
             let mut layout = view.layout_of(spec);
             if spec.mode == Mode::Strong {
-                layout = ReplicaLayout { class: &view.placement.strong, count: usize::MAX };
-                policy.replicas = u8::try_from(layout.class.newest().depth()).ok();
+                let class = view.strong_policies.tables().get(&spec.name).map_or(&view.placement.strong, |table| &table.class);
+                layout = ReplicaLayout { class, count: usize::MAX };
+                policy.replicas = policy.replicas.and(u8::try_from(class.newest().depth()).ok());
             }
             let regions = by_layout.entry(layout.id()).or_insert_with(|| regions_of(layout));
             json!({ "name": spec.name, "mode": spec.mode, "policy": policy.to_string(), "regions": regions })

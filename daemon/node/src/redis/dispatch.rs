@@ -401,8 +401,11 @@ impl RedisPath {
         let view = self.local.view.load_full();
         let namespace_of = |key: &Key| batch.database.namespace_of(key.as_bytes());
         let is_all_strong = shape.keys.iter().all(|key| view.is_strong(namespace_of(key)));
-        let slot = shape.pop_source.as_ref().or(shape.keys.first()).map(|key| ClusterView::slot(namespace_of(key), key.as_bytes()));
-        let Some(slot) = slot else { return self.run_at((Route::Here, self.state.away.ticket()), batch, deadline).await };
+        let Some(key) = shape.pop_source.as_ref().or(shape.keys.first()) else {
+            return self.run_at((Route::Here, self.state.away.ticket()), batch, deadline).await;
+        };
+        let slot = ClusterView::slot(namespace_of(key), key.as_bytes());
+
         let is_contended = shape.may_write && !shape.overwrites && self.state.contended_slots.has(slot);
         if !is_contended && shape.pop_source.is_none() {
             match self.execute(batch, Role::FirstTry, deadline).await? {
@@ -412,7 +415,7 @@ impl RedisPath {
                 Executed::Moved => {}
             }
         }
-        let route = match self.owner_of(slot) {
+        let route = match self.owner_of(namespace_of(key), slot) {
             Some(owner) if is_all_strong && owner != self.local.id() && self.is_available(owner) => Route::Home(owner),
             _ => Route::Here,
         };

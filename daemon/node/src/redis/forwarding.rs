@@ -34,7 +34,7 @@ pub(super) enum Forwarded {
     Failed(String),
 }
 
-fn encoded(reply: &Reply, protocol: Protocol) -> Bytes {
+pub(super) fn encoded(reply: &Reply, protocol: Protocol) -> Bytes {
     let mut bytes = Vec::new();
     reply.encode(protocol, &mut bytes);
     bytes.into()

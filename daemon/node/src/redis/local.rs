@@ -163,7 +163,7 @@ impl RedisPath {
         let mut keys = command.keys(arguments);
         let (key, view) = (keys.next(), self.local.view.load());
         let is_slow = keys.next().is_some() || command.is_script() || command.needs_strong_keys() || command.has(Property::MeasuresRecord);
-        if is_slow || !self.formats.allows_redis() || self.local.is_out_of_cluster() {
+        if is_slow || !self.formats.allows_redis() || self.local.is_out_of_cluster() || !view.may_keep(database.namespaces()) {
             return None;
         }
         let spec = view.namespace(key.map_or(&database.namespace, |key| database.namespace_of(key)))?;

@@ -36,6 +36,7 @@ mod pinned;
 mod publish;
 mod records;
 mod redundant_writes;
+mod relay;
 mod router;
 mod shape;
 mod statistics;
@@ -79,7 +80,7 @@ use self::statistics::DatabaseCounts;
 use self::subscriptions::PeerSubscriptions;
 use self::views::CollectionViews;
 use crate::cluster::format::{CACHE_DATABASES, REDIS_LISTS};
-use crate::cluster::local::LocalNode;
+use crate::cluster::local::{LocalNode, REACHABILITY_POLL};
 use crate::cluster::slot_locks::SlotLocks;
 use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
@@ -96,7 +97,6 @@ use crate::wire::error::ExchangeError;
 const BATCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a daemon that has not heard of cluster format 3 waits for the other members to report it.
 const FORMAT_WAIT: Duration = Duration::from_secs(1);
-const REACHABILITY_POLL: Duration = Duration::from_millis(100);
 const SCRIPT_CACHE_BYTES: usize = 16 << 20;
 /// A collection is stored, repaired and backed up as one record.
 const ELEMENTS_MAX: usize = 100_000;
@@ -245,15 +245,10 @@ impl RedisPath {
 
     /// Like [`Self::call`], for a request that changes no key. It gives up once the peer is unreachable.
     async fn call_while_reachable<T: DeserializeOwned>(&self, peer: NodeId, request: &RedisRequest, deadline: Instant) -> Option<T> {
-        let unreachable = async {
-            while self.local.is_reachable(peer) {
-                tokio::time::sleep(REACHABILITY_POLL).await;
-            }
-        };
         tokio::select! {
             biased;
             response = self.call(peer, request, deadline) => response.ok(),
-            () = unreachable => None,
+            () = self.local.until_unreachable(peer) => None,
         }
     }
 

@@ -19,5 +19,7 @@ fn m3_messages_keep_their_bytes() {
         .message::<SubscriptionUpdate>("subscription-update", [])
         .message::<MessageFrame>("message-frame", [])
         .message::<Arrival>("arrival", [])
+        .message::<super::relay::RelayedRedis>("relayed-request", [])
+        .message::<super::relay::RelayedReplies>("relayed-replies", [])
         .check("redis");
 }

@@ -50,7 +50,9 @@ impl RedisPath {
         let command = ReadCommand { ns, key, level: Level::Strong, for_update: false, session: None, deadline };
         let (served, revision) = loop {
             match Box::pin(self.strong_path.read_with_revision(loaded.spec, command.clone(), is_watched)).await {
-                Err(refusal) if self.is_contention(&refusal, &[loaded.slot]) => tokio::time::sleep(READ_RETRY_PAUSE).await,
+                Err(refusal) if self.is_contention(&refusal, &[(&loaded.spec.name, loaded.slot)]) => {
+                    tokio::time::sleep(READ_RETRY_PAUSE).await
+                }
                 read => break read?,
             }
             if Instant::now() >= deadline {
@@ -72,21 +74,22 @@ impl RedisPath {
             && self.local.has_format(REDIS_LISTS)
     }
 
-    pub(super) fn owner_of(&self, slot: Slot) -> Option<NodeId> {
+    pub(super) fn owner_of(&self, ns: &Namespace, slot: Slot) -> Option<NodeId> {
         let strong = &self.strong_path.strong;
-        strong.configuration(slot).map(|configuration| strong.owner(&configuration))
+        strong.configuration_in(ns, slot).map(|configuration| strong.owner(&configuration))
     }
 
     /// The time for a read and a write, here or at the slot's owner. `None` without a reachable majority.
-    pub(crate) fn quorum_write_time(&self, slot: Slot) -> Option<Duration> {
+    pub(crate) fn quorum_write_time(&self, ns: &Namespace, slot: Slot) -> Option<Duration> {
         let strong = &self.strong_path.strong;
-        let to_owner = Duration::from_micros(self.owner_of(slot).and_then(|owner| strong.round_trip_micros(owner)).unwrap_or(0));
-        Some((2 * strong.quorum_timeout(slot)?).max(4 * to_owner).min(BATCH_TIMEOUT / 4))
+        let configuration = strong.configuration_in(ns, slot)?;
+        let to_owner = Duration::from_micros(strong.round_trip_micros(strong.owner(&configuration)).unwrap_or(0));
+        Some((2 * strong.quorum_timeout(&configuration)?).max(4 * to_owner).min(BATCH_TIMEOUT / 4))
     }
 
     /// Rounds also time out if they keep losing to others, or start late. Only an unreachable majority is an outage.
-    fn is_contention(&self, refusal: &Refusal, slots: &[Slot]) -> bool {
-        matches!(refusal, Refusal::NoQuorum { .. }) && slots.iter().all(|slot| self.quorum_write_time(*slot).is_some())
+    fn is_contention(&self, refusal: &Refusal, slots: &[(&Namespace, Slot)]) -> bool {
+        matches!(refusal, Refusal::NoQuorum { .. }) && slots.iter().all(|(ns, slot)| self.quorum_write_time(ns, *slot).is_some())
     }
 
     /// Slows the writers of a key to the rate that it can take. Redis clients do not expect an error for writing too fast.
@@ -160,9 +163,9 @@ impl RedisPath {
             let demand = loaded.stored.map_or(KeyRequirement::Absent, |version| KeyRequirement::Version(Some(version)));
             conditions.extend(is_conditional.then_some(Condition { ns, key, demand }));
         }
-        let slots = Vec::from_iter(keys.iter().map(|(loaded, _)| loaded.slot));
+        let slots = Vec::from_iter(keys.iter().map(|(loaded, _)| (&loaded.spec.name, loaded.slot)));
         // A write that the deadline cuts short has an unknown outcome.
-        let needed = slots.iter().filter_map(|slot| self.quorum_write_time(*slot)).max().unwrap_or_default();
+        let needed = slots.iter().filter_map(|(ns, slot)| self.quorum_write_time(ns, *slot)).max().unwrap_or_default();
         if !writes.is_empty() && Instant::now() + needed > deadline {
             return Err(Refusal::DeadlineBefore);
         }

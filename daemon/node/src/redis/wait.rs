@@ -23,7 +23,8 @@ impl RedisPath {
         let Some(spec) = view.namespace(ns) else { return 0 };
         if spec.mode == Mode::Strong {
             // A majority has every write that was acknowledged.
-            return usize::from(spec.replicas).min(view.members.len()) / 2;
+            let own_table = view.strong_policies.tables().get(ns).map(|table| table.class.current().depth());
+            return own_table.unwrap_or(spec.replicas.into()).min(view.members.len()) / 2;
         }
         let mut forwarded: Session = lock(&self.state.forwarded).clone();
         forwarded.prune(self.watermarks.stable());

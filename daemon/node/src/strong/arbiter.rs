@@ -44,6 +44,13 @@ impl ContendedKeys {
         lock(&self.contended_at).get(key).is_some_and(|at| at.elapsed() < CONTENTION_TTL)
     }
 
+    /// Records that another daemon's operations on `key` lose to this one's. If those are transactions, they go to the arbiter next.
+    pub(super) fn record_rival(&self, key: &KeyName) {
+        if lock(&self.last_requesters).get(key).is_some_and(|(_, at)| at.elapsed() < CONTENTION_TTL) {
+            self.mark_contended(key);
+        }
+    }
+
     /// Records that a transaction on `key` is coordinated here for the daemon `requester`. The key stays contended while different daemons
     /// alternate.
     pub(super) fn record_requester(&self, key: &KeyName, requester: NodeId) {
@@ -71,7 +78,7 @@ impl StrongPath {
     ) -> Result<Committed, TransactionFailure> {
         let keys = request.keys();
         let arbiter =
-            keys.first().and_then(|key| self.arbiter(&key.namespace)).filter(|_| !self.local.options.has_planted_bug(Mutation::NoArbiter));
+            self.home_namespace(&keys).and_then(|ns| self.arbiter(ns)).filter(|_| !self.local.options.has_planted_bug(Mutation::NoArbiter));
         let Some(arbiter) = arbiter.filter(|&arbiter| arbiter != self.local.id()) else {
             return self.coordinate(self.local.id(), request, deadline, false).await;
         };
@@ -95,10 +102,17 @@ impl StrongPath {
         ended.map_err(|failure| if may_have_run { TransactionFailure::OutcomeUnknown } else { failure })
     }
 
+    /// The namespace whose replicas have a transaction's arbiter and record: one that stays in its regions (P10), or else the first.
+    pub(super) fn home_namespace<'a>(&self, keys: &'a [KeyName]) -> Option<&'a Namespace> {
+        let view = self.local.view.load();
+        let key = keys.iter().find(|key| view.stays_in_regions(&key.namespace)).or(keys.first())?;
+        Some(&key.namespace)
+    }
+
     /// Picks the daemon with the lowest mean transaction latency for clients in all regions. Namespaces are spread over equally good
     /// daemons by rendezvous hashing.
     fn arbiter(&self, ns: &Namespace) -> Option<NodeId> {
-        let configuration = self.strong.configuration(slot_of(ns, b""))?;
+        let configuration = self.strong.configuration_in(ns, slot_of(ns, b""))?;
         let (view, matrix) = (self.local.view.load(), self.local.mesh.round_trips());
         let cost = |node: NodeId| {
             let region = &view.members.get(&node)?.region;

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use isochrone_ident::lock;
-use isochrone_quorum::{AcceptorRequest, AcceptorResponse, Configuration, Request, Requester, RoundId, Tag};
+use isochrone_quorum::{AcceptorRequest, AcceptorResponse, Request, Requester, RoundId, SlotTables, Tag};
 use isochrone_store::StrongImage;
 
 use super::moves::ResponseChannel;
@@ -37,7 +37,7 @@ impl AcceptorPause {
 
 impl QuorumEngine {
     /// Every slot's configuration, and a digest that is equal on daemons with the same configurations.
-    pub(crate) fn phases(&self) -> (Vec<Arc<Configuration>>, u64) {
+    pub(crate) fn phases(&self) -> (Vec<Arc<SlotTables>>, u64) {
         let configurations = self.configurations.load();
         (configurations.iter().cloned().collect(), configurations.digest())
     }
@@ -77,10 +77,12 @@ impl QuorumEngine {
     }
 
     /// Durably raises the floors of this daemon's slots (Q16c). Returns `false` if a slot is moving or the disk write times out.
-    pub(crate) async fn raise_floors(&self, slots: &[Arc<Configuration>], floor: u64, timeout: Duration) -> bool {
+    pub(crate) async fn raise_floors(&self, slots: &[Arc<SlotTables>], floor: u64, timeout: Duration) -> bool {
         let mut line = ResponseChannel::open(self, Requester::Collector);
         let tag = Tag { round: RoundId::new(Requester::Collector, line.number), step: 0 };
-        let own: Vec<_> = slots.iter().filter(|slot| slot.joined(self.me).is_some()).map(|slot| slot.scope()).collect();
+        // The tables of a slot share its floor.
+        let own_scope = |tables: &Arc<SlotTables>| tables.iter().find(|table| table.joined(self.me).is_some()).map(|table| table.scope());
+        let own = Vec::from_iter(slots.iter().filter_map(own_scope));
         for scopes in own.chunks(self.options.page_keys.max(1)) {
             scopes.iter().for_each(|&scope| self.send_bulk(self.me, Request { scope, tag, ask: AcceptorRequest::SetFloor { floor } }));
             for _ in scopes {

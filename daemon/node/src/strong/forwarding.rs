@@ -22,6 +22,7 @@ use super::links::{BULK_BYTES, LinkMessage, QuorumLink};
 use super::operate::{FinishedOperation, ProposalOutcome, StrongRequest};
 use super::outbox::LinkOutbox;
 use super::write_patterns::WritePattern;
+use crate::cluster::format::OUTBID_OWNERS;
 use crate::strong::path::StrongPath;
 use crate::wire;
 
@@ -55,7 +56,8 @@ pub(crate) struct ForwardedResult {
     result: Result<Outcome, Failure>,
     /// The protocol steps that the remote proposer took.
     course: OperationStats,
-    /// The key's write pattern, as the owner sees it.
+    /// The key's write pattern, as the owner sees it. After a failure it is set only if rounds were lost to other writers, since cluster
+    /// format 8.
     habit: Option<WritePattern>,
     /// The highest ballot counter that the remote proposer has seen. A later write of the key from elsewhere must exceed it.
     counter: u64,
@@ -80,6 +82,7 @@ pub(super) struct ForwardingChannel {
 pub(super) struct RemoteWaiter {
     channel: Arc<ForwardingChannel>,
     number: u64,
+    key: KeyName,
     pattern: Option<WritePattern>,
 }
 
@@ -156,6 +159,8 @@ pub(super) enum ForwardOutcome {
     Ended(FinishedOperation),
     /// The other daemon is not running it. It must continue locally, and is not forwarded again.
     Returned(Proposal),
+    /// The same, because it kept losing there to other writers. A local attempt would be one more of them (Q13).
+    Outbid(Proposal),
     /// It must continue locally, but may still be in flight at the other daemon.
     Lost(Proposal, PendingForward),
 }
@@ -185,12 +190,15 @@ impl StrongPath {
                 habit.into_iter().for_each(|habit| self.strong.record_write_pattern(key, habit));
                 ForwardOutcome::Ended(FinishedOperation::new(Ok(outcome), course, Some(to)))
             }
-            Some(ForwardedResult { result: Err(Failure::NothingHappened(_)), .. }) => {
+            Some(ForwardedResult { result: Err(failure), habit, .. }) => {
+                // The other daemon has stopped working on it, even if the outcome is unknown.
+                if failure == Failure::OutcomeUnknown {
+                    proposal = proposal.lost();
+                }
+                if habit.is_some() && self.local.has_format(OUTBID_OWNERS) {
+                    return ForwardOutcome::Outbid(proposal);
+                }
                 self.count_returned(ForwardOutcome::Returned(proposal))
-            }
-            // The other daemon has stopped working on it, but the outcome is unknown.
-            Some(ForwardedResult { result: Err(Failure::OutcomeUnknown), .. }) => {
-                self.count_returned(ForwardOutcome::Returned(proposal.lost()))
             }
             None => self.count_returned(ForwardOutcome::Lost(proposal.lost(), pending)),
         }
@@ -202,7 +210,7 @@ impl StrongPath {
     /// continue locally soon after it would normally have finished.
     async fn wait_until_unresponsive(&self, of: NodeId, link: &QuorumLink, sent_at: Instant, key: &KeyName, bytes: usize) {
         let late = |micros: u64| Duration::from_micros(micros + micros / 4);
-        let configuration = self.strong.configuration(slot_of(&key.namespace, key.key.as_bytes()));
+        let configuration = self.strong.configuration(slot_of(&key.namespace, key.key.as_bytes()), key);
         let quorum_micros = configuration.and_then(|configuration| self.majority_micros_of(&configuration, of)).unwrap_or(0);
         let mut probe_at = sent_at + late(quorum_micros);
         while let Some(trip) = self.strong.round_trip_micros(of) {
@@ -241,15 +249,15 @@ impl StrongPath {
         }
         let slot = slot_of(&key.namespace, key.key.as_bytes());
         let mut pattern = None;
-        if let (ProposalKind::Change(_), Some(configuration)) = (&proposal.want, self.strong.configuration(slot)) {
+        if let (ProposalKind::Change(_), Some(configuration)) = (&proposal.want, self.strong.configuration(slot, &key)) {
             pattern = Some(self.strong.record_writer(&key, channel.from));
             if self.strong.owner(&configuration) == self.local.id() {
-                self.strong.acquire(slot);
+                self.strong.acquire_if_default(&configuration);
             }
         }
         proposal.handed_over = true;
         let timeout = Duration::from_millis(patience_ms).min(self.strong.deadline_for(&key, proposal.bytes()));
-        let waiter = Waiter::Peer(RemoteWaiter { channel: Arc::clone(channel), number, pattern });
+        let waiter = Waiter::Peer(RemoteWaiter { channel: Arc::clone(channel), number, key: key.clone(), pattern });
         self.strong.start(waiter, slot, key, proposal, Instant::now() + timeout);
     }
 }
@@ -258,6 +266,9 @@ impl QuorumEngine {
     /// Sends the result of a forwarded proposal back.
     pub(super) fn end_forwarded(&self, waiter: &RemoteWaiter, ended: ProposalOutcome) {
         let (result, course, habit) = match ended {
+            ProposalOutcome::Done { result: Err(failure), course } => {
+                (Err(failure), course, self.has_lost_round(&waiter.key).then_some(WritePattern::Shared))
+            }
             ProposalOutcome::Done { result, course } => (result, course, waiter.pattern),
             // A proposal is forwarded at most once.
             ProposalOutcome::Forward { proposal, .. } => {

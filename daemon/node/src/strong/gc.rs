@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use isochrone_ident::{NodeId, Slot, lock};
+use isochrone_ident::{Namespace, NodeId, Slot, lock};
 use isochrone_quorum::{
     Act, Bounds, COLLECTION_KEYS_MAX, Change, CollectOutput, Collector, CollectorOptions, Configuration, Expect, KeyName, Member, Proposal,
     ProposalKind, RequestId, Requester, View, sagas_namespace, sessions_namespace, transactions_namespace,
@@ -27,6 +27,8 @@ use crate::strong::sagas::SagaDriver;
 
 /// How many expired keys are read from the store at a time.
 const EXPIRED_PAGE_KEYS: usize = 256;
+/// The same for dead keys.
+const DEAD_PAGE_KEYS: usize = COLLECTION_KEYS_MAX * 4;
 /// How many expired keys are handled concurrently.
 const EXPIRY_CONCURRENCY: usize = 32;
 /// The timeout for expiring one key.
@@ -88,9 +90,13 @@ impl QuorumEngine {
         !configuration.phase.is_joint() && at == Some(&self.me.node)
     }
 
-    /// Whether it is this daemon's turn to maintain the slot under its current configuration.
-    pub(crate) fn maintains_slot(&self, slot: Slot) -> bool {
-        self.configuration(slot).is_some_and(|configuration| self.is_maintainer(&configuration))
+    /// Whether it is this daemon's turn to maintain a namespace's keys in the slot.
+    pub(crate) fn maintains_slot(&self, ns: &Namespace, slot: Slot) -> bool {
+        self.configuration_in(ns, slot).is_some_and(|configuration| self.is_maintainer(&configuration))
+    }
+
+    fn maintains_key(&self, slot: Slot, key: &KeyName) -> bool {
+        self.configuration(slot, key).is_some_and(|configuration| self.is_maintainer(&configuration))
     }
 
     /// Creates an id for an internal request, which has no client.
@@ -99,10 +105,11 @@ impl QuorumEngine {
         RequestId { nonce: lock(&self.random).random(), print: 0, until }
     }
 
-    /// The dead keys of a slot that are safe to erase, according to the local store.
-    fn collectable_keys(&self, slot: Slot, bounds: &Bounds) -> Vec<KeyName> {
+    /// The dead keys of a slot's table that are safe to erase, according to the local store.
+    fn collectable_keys(&self, configuration: &Configuration, bounds: &Bounds) -> Vec<KeyName> {
+        let slot = configuration.slot;
         let now = self.now();
-        let dead = self.store.dead(slot, None, COLLECTION_KEYS_MAX * 4).unwrap_or_default();
+        let dead = self.dead_keys(configuration);
         let is_over = |key: &KeyName| {
             let state = self.store.key(slot, key);
             state.is_some_and(|state| state.accepted.is_none_or(|accepted| accepted.envelope.is_forgettable(now, bounds.skew_micros)))
@@ -113,6 +120,22 @@ impl QuorumEngine {
             key_bytes <= PAGE_KEY_BYTES_MAX
         };
         dead.into_iter().filter(is_over).take(COLLECTION_KEYS_MAX).take_while(fits).collect()
+    }
+
+    /// The first dead keys of a slot's table. It reads past those of other tables, which may be stuck.
+    fn dead_keys(&self, configuration: &Configuration) -> Vec<KeyName> {
+        let mut dead = Vec::new();
+        let Some(tables) = self.tables(configuration.slot) else { return dead };
+        let mut after = None;
+        loop {
+            let page = self.store.dead(configuration.slot, after.as_ref(), DEAD_PAGE_KEYS).unwrap_or_default();
+            let is_last = page.len() < DEAD_PAGE_KEYS;
+            after = page.last().cloned();
+            dead.extend(page.into_iter().filter(|key| tables.of_key(key).table == configuration.table));
+            if is_last || dead.len() >= DEAD_PAGE_KEYS {
+                return dead;
+            }
+        }
     }
 }
 
@@ -127,7 +150,8 @@ pub(crate) async fn collect_garbage(context: Arc<StrongUpkeep>) {
         context.strong_path.strong.delays.measure(&context.local.others());
         let dead = Slot::all().filter(|&slot| context.strong_path.strong.store.slot_totals(slot).dead > 0);
         let tended = dead
-            .filter_map(|slot| context.strong_path.strong.configuration(slot))
+            .filter_map(|slot| context.strong_path.strong.tables(slot))
+            .flat_map(|tables| Vec::from_iter(tables.iter().cloned()))
             .filter(|configuration| context.strong_path.strong.is_maintainer(configuration));
         let each = tended.map(|configuration| collect(&context, configuration));
         futures_util::stream::iter(each).for_each_concurrent(SLOT_CONCURRENCY, |collected| collected).await;
@@ -145,7 +169,7 @@ async fn collect(context: &StrongUpkeep, configuration: Arc<Configuration>) {
         return;
     }
     loop {
-        let keys = context.strong_path.strong.collectable_keys(configuration.slot, &bounds);
+        let keys = context.strong_path.strong.collectable_keys(&configuration, &bounds);
         if keys.is_empty() {
             return;
         }
@@ -209,7 +233,7 @@ async fn expire(context: &Arc<StrongUpkeep>) {
         let page = strong.store.expired(now, after.as_ref(), EXPIRED_PAGE_KEYS).unwrap_or_default();
         let is_last = page.len() < EXPIRED_PAGE_KEYS || context.local.options.has_planted_bug(Mutation::ExpireOnePage);
         after = page.last().cloned();
-        let each = page.into_iter().filter(|due| strong.maintains_slot(due.slot)).map(|due| handle_due_key(context, due));
+        let each = page.into_iter().filter(|due| strong.maintains_key(due.slot, &due.name)).map(|due| handle_due_key(context, due));
         futures_util::stream::iter(each).for_each_concurrent(EXPIRY_CONCURRENCY, |look| look).await;
         if is_last {
             return;

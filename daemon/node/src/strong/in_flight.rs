@@ -76,14 +76,15 @@ impl QuorumEngine {
     }
 
     fn submit(&self, operation: OperationId, slot: Slot, key: KeyName, proposal: Proposal, own: Option<KeyState>) -> Vec<Output> {
-        let (now, configuration) = (self.now(), self.configuration(slot));
+        let now = self.now();
         let deferral = self.deferral_micros(slot, &key, &proposal);
         let read_before = if own.is_none() && proposal.want == ProposalKind::Read { self.read_records.get(&key) } else { None };
         let mut proposer = lock(&self.proposer);
         if let Some(own) = own.as_ref().filter(|_| proposal.want != ProposalKind::Read) {
             proposer.exceed(slot, &key, own.promised);
         }
-        let earlier = configuration.filter(|_| proposer.phase(slot).is_none()).map(|configuration| proposer.configure(now, configuration));
+        let earlier =
+            if proposer.phase(slot).is_none() { self.tables(slot).map(|tables| proposer.configure_tables(now, tables)) } else { None };
         let mut outputs = match deferral {
             Some(micros) => proposer.submit_deferred(operation, slot, key, proposal, micros),
             None => proposer.submit_beside(now, operation, slot, key, proposal, own.and_then(|own| own.accepted).or(read_before)),
@@ -101,7 +102,7 @@ impl QuorumEngine {
         if !is_commit || !self.turns.is_decided(key) || !self.contended_keys.has(key) || Mutation::NoPipelining.is_planted(self.mutation) {
             return None;
         }
-        Some(DEFER_TRIPS * self.majority_micros(&*self.configuration(slot)?)?)
+        Some(DEFER_TRIPS * self.majority_micros(&*self.configuration(slot, key)?)?)
     }
 
     /// Delivers an operation's result.

@@ -17,6 +17,7 @@ use tokio::sync::Notify;
 
 use super::forwarding::{ForwardedProposal, ForwardedResult, ForwardingChannel, PendingForwards};
 use super::outbox::{LinkOutbox, split_message};
+use super::read_records::BallotResponse;
 use super::{QuorumEngine, QuorumWork, ReplyTo};
 use crate::cluster::peers::wait_for_peer;
 use crate::options::Mutation;
@@ -34,11 +35,13 @@ const IDLE_CHECK: Duration = Duration::from_secs(15);
 
 /// A message on a channel: a protocol message ([`Request`] or [`Answer`]), or a forwarded proposal or its result.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum LinkMessage<R, W> {
+pub(crate) enum LinkMessage<R, W, B = ()> {
     /// A protocol request or response.
     Round(R),
     /// A forwarded proposal or its result.
     Wish(W),
+    /// A read that wants no large record, or the ballot that it gets instead (Q22). Since cluster format 8.
+    Ballot(B),
 }
 
 /// A channel that this daemon opened.
@@ -144,7 +147,7 @@ async fn run_channel(context: &StrongPath, peer: NodeId, link: &QuorumLink, chan
     let (out, mut answers) = channel.split();
     let hear = async {
         while let Ok(Some(frame)) = answers.message().await {
-            let Ok(responses) = messages::<LinkMessage<Answer, ForwardedResult>>(&frame) else {
+            let Ok(responses) = messages::<LinkMessage<Answer, ForwardedResult, BallotResponse>>(&frame) else {
                 tracing::warn!(%peer, "cannot decode a quorum response; closing the channel");
                 return;
             };
@@ -152,6 +155,8 @@ async fn run_channel(context: &StrongPath, peer: NodeId, link: &QuorumLink, chan
             context.strong.run(responses.into_iter().filter_map(|responses| match responses {
                 // Ignore responses that claim to come from another node.
                 LinkMessage::Round(response) => (response.from.node == peer).then_some(QuorumWork::Response(response)),
+                LinkMessage::Ballot(response) if response.from.node == peer => context.strong.complete_ballot(response),
+                LinkMessage::Ballot(_) => None,
                 LinkMessage::Wish(back) => {
                     link.pending_forwards.end(back);
                     None
@@ -183,7 +188,7 @@ impl StrongPath {
     async fn receive_requests(&self, from: &PeerIdentity, mut incoming: ChannelReceiver, outbox: &Arc<LinkOutbox>) {
         let channel = Arc::new(ForwardingChannel { from: from.node, outbox: Arc::clone(outbox) });
         while let Ok(Some(frame)) = incoming.message().await {
-            let requests = match messages::<LinkMessage<Request, ForwardedProposal>>(&frame) {
+            let requests = match messages::<LinkMessage<Request, ForwardedProposal, Request>>(&frame) {
                 Ok(requests) => requests,
                 Err(reason) => {
                     tracing::warn!(peer = %from.node, %reason, "cannot decode a quorum request; closing the channel");
@@ -192,6 +197,7 @@ impl StrongPath {
             };
             self.strong.run(requests.into_iter().filter_map(|requests| match requests {
                 LinkMessage::Round(request) => Some(QuorumWork::Request { to: ReplyTo::Peer(Arc::clone(outbox)), request }),
+                LinkMessage::Ballot(request) => Some(QuorumWork::Request { to: ReplyTo::BallotReader(Arc::clone(outbox)), request }),
                 LinkMessage::Wish(forwarded) => {
                     self.start_forwarded(&channel, forwarded);
                     None
@@ -276,7 +282,11 @@ impl QuorumEngine {
 
     /// Sends a request to a peer. If it cannot be queued, it is dropped, and the sender's timer retries it.
     pub(crate) fn send(&self, to: NodeId, request: &Request, is_bulk: bool) {
-        self.meters.sent(wire::with_encoded(&LinkMessage::<_, ()>::Round(request), |message| {
+        self.send_message(to, &LinkMessage::<_, ()>::Round(request), is_bulk);
+    }
+
+    pub(super) fn send_message(&self, to: NodeId, message: &impl Serialize, is_bulk: bool) {
+        self.meters.sent(wire::with_encoded(message, |message| {
             self.link_for(to, is_bulk || message.len() > BULK_BYTES).is_some_and(|link| link.outbox.push(message))
         }));
     }

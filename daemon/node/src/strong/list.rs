@@ -82,8 +82,8 @@ impl ListingResponses {
         self.by_member.keys().map(|&member| configuration.vote_of(member)).fold(Votes::NOBODY, Votes::bitor)
     }
 
-    fn is_complete(&self) -> bool {
-        self.configurations.iter().all(|configuration| configuration.is_quorum(self.votes(configuration)))
+    fn is_complete(&self, ns: &Namespace) -> bool {
+        self.configurations.distinct_in(ns).iter().all(|configuration| configuration.is_quorum(self.votes(configuration)))
     }
 
     /// The state of a key that all responding replicas of its slot report. Fails if their ballots differ.
@@ -157,7 +157,8 @@ impl StrongPath {
                 limit: u32::try_from(command.limit).unwrap_or(u32::MAX),
                 phases: configurations.digest(),
             };
-            let members: BTreeSet<Member> = configurations.iter().flat_map(|configuration| configuration.members()).collect();
+            let members: BTreeSet<Member> =
+                configurations.distinct_in(&command.ns).iter().flat_map(|configuration| configuration.members()).collect();
             let mut asked: FuturesUnordered<_> = members.into_iter().map(|member| self.keys_at(member, list.clone(), deadline)).collect();
             let mut responses = ListingResponses { configurations, by_member: BTreeMap::new() };
             while let Ok(Some((member, response))) = tokio::time::timeout_at(deadline, asked.next()).await {
@@ -165,7 +166,7 @@ impl StrongPath {
                     Ok(keys) => drop(responses.by_member.insert(member, keys)),
                     Err(failure) => failures.push(format!("{}: {failure}", member.node)),
                 }
-                if responses.is_complete() {
+                if responses.is_complete(&command.ns) {
                     return Ok(responses);
                 }
             }
@@ -196,7 +197,9 @@ impl StrongPath {
             return Err(ExchangeError::Unavailable("it has heard another word of the council's about where slots are; asked again"));
         }
         let limit = (list.limit as usize).saturating_add(1);
-        let counts = |slot: Slot| configurations.get(slot).is_some_and(|configuration| configuration.joined(self.strong.me).is_some());
+        let counts = |slot: Slot| {
+            configurations.in_namespace(&list.ns, slot).is_some_and(|configuration| configuration.joined(self.strong.me).is_some())
+        };
         let (mut keys, mut after) = (Vec::new(), list.after.clone());
         for _ in 0..ROUNDS {
             let page = self.strong.store.list(&list.ns, &list.prefix, after.as_ref().map(Key::as_bytes), limit - keys.len(), &counts)?;
@@ -234,7 +237,7 @@ impl StrongPath {
         deadline: Instant,
     ) -> Result<Option<Listed>, Refusal> {
         let slot = slot_of(ns, key.as_bytes());
-        let Some(configuration) = responses.configurations.get(slot) else { return Ok(None) };
+        let Some(configuration) = responses.configurations.in_namespace(ns, slot) else { return Ok(None) };
         if let Ok(held) = responses.agreed(configuration, &key)
             && !held.is_some_and(|held| held.is_marked)
         {

@@ -13,8 +13,8 @@ use isochrone_ident::{Key, lock};
 use isochrone_placement::slot_of;
 use isochrone_quorum::{
     Act, Change, Envelope, Expect, Failure, FailureReason, Grant, Holder, KeyName, LockAct, LockRequest, NotGranted, Party, Proposal,
-    ProposalKind, Registers, Revision, SessionId, Token, View as _, abandon, acquire_on_time, evict_when_silent, lock_register, release,
-    renew,
+    ProposalKind, Registers, Revision, SessionId, Token, View as _, abandon, acquire_on_time, evict_when_silent, id_in_namespace,
+    lock_register, release, renew,
 };
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -96,7 +96,7 @@ impl StrongPath {
     pub(crate) async fn acquire_lock(self: &Arc<Self>, command: LockAcquire) -> Result<LockHeld, Refusal> {
         self.check_strong_write()?;
         let began = Instant::now();
-        let request = self.lock_request(&command)?;
+        let request = self.lock_request(&command).await?;
         let mut waiting = LockWaiter { context: Arc::clone(self), request: Some(request.clone()) };
         let options = self.lock_options();
         let ended = tokio::time::timeout_at(command.deadline, acquire_on_time(&**self, &options, &request)).await;
@@ -117,18 +117,32 @@ impl StrongPath {
         }
     }
 
-    fn lock_request(&self, command: &LockAcquire) -> Result<LockRequest, Refusal> {
+    async fn lock_request(&self, command: &LockAcquire) -> Result<LockRequest, Refusal> {
         let (session, window) = match &command.idempotency_key {
             Some(key) => (super::request_names::of_lock(&command.name, key), self.local.options.idempotency_ttl),
             None => (SessionId(self.draw_near(|id| SessionId(id).register())), ANONYMOUS_WINDOW),
         };
+        let lock = register_of(command.name.as_str())?;
+        let session = self.session_near(session, &lock, command).await?;
         Ok(LockRequest {
-            lock: register_of(command.name.as_str())?,
+            lock,
             party: Party { session, owner: Arc::clone(&command.owner), ttl_micros: micros(command.ttl) },
             wait_micros: micros(command.wait),
             until: self.local.now().plus_millis(millis(window)),
             name: command.idempotency_key.as_ref().map(|_| command.fingerprint as u64),
         })
+    }
+
+    /// Moves a new session to the table of its lock (Q21). A retry keeps the session that it got before the lock had that table.
+    async fn session_near(&self, session: SessionId, register: &KeyName, command: &LockAcquire) -> Result<SessionId, Refusal> {
+        let Some(ns) = self.strong.own_table(register) else { return Ok(session) };
+        if command.idempotency_key.is_some() {
+            let held = self.read_register(register, command.deadline).await?;
+            if held.as_deref().and_then(Envelope::lock).is_some_and(|lock| lock.place(session).is_some()) {
+                return Ok(session);
+            }
+        }
+        Ok(SessionId(id_in_namespace(session.0, &ns)))
     }
 
     /// Renews a lease.
@@ -249,7 +263,8 @@ impl StrongPath {
             }
             changed.await;
             // Wait until the queue stops changing, or the prepare would conflict with the next client that joins.
-            let rest = Duration::from_micros(self.strong.quorum_micros());
+            let (default, own) = self.strong.quorum_micros_by_table();
+            let rest = Duration::from_micros(self.strong.own_table(register).and_then(|ns| own.get(&ns).copied()).unwrap_or(default));
             while tokio::time::timeout(rest, self.strong.changed(register)).await.is_ok() {}
         }
     }

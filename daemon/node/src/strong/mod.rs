@@ -49,6 +49,7 @@ mod registers;
 pub(crate) mod request_names;
 mod routing;
 pub(crate) mod sagas;
+mod slot_move;
 mod status;
 mod timeouts;
 mod timers;
@@ -58,17 +59,17 @@ pub(crate) mod values;
 mod write_patterns;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use isochrone_council::ClusterState;
 use isochrone_gossip::Mesh;
-use isochrone_ident::{Incarnation, NodeId, Slot, WallMicros, lock};
+use isochrone_ident::{Incarnation, Namespace, NodeId, Slot, WallMicros, lock};
 use isochrone_quorum::{
     Acceptor, AcceptorOptions, AcceptorRequest, Answer, Bounds, Configuration, Content, Effects, KeyName, Member, Output, Proposer,
-    ProposerId, ProposerOptions, Request, Requester, Revision, RoundId,
+    ProposerId, ProposerOptions, Request, Requester, Revision, RoundId, SlotTables,
 };
 use isochrone_store::StrongStore;
 use rand::SeedableRng;
@@ -108,6 +109,8 @@ pub(crate) enum ReplyTo {
     Here,
     /// A peer, on the channel that carried the request.
     Peer(Arc<LinkOutbox>),
+    /// The same for a read that wants no large record (Q22).
+    BallotReader(Arc<LinkOutbox>),
 }
 
 /// An item that [`QuorumEngine::run`] dispatches.
@@ -133,6 +136,8 @@ pub(crate) struct QuorumEngine {
     me: Member,
     options: StrongOptions,
     mesh: Mesh,
+    /// The cluster format that may be written.
+    format: Arc<AtomicU32>,
     wall: WallClock,
     pub(crate) store: StrongStore,
     proposer: Mutex<Proposer>,
@@ -176,6 +181,7 @@ pub(crate) struct EngineParts<'a> {
     pub(crate) incarnation: Incarnation,
     pub(crate) store: StrongStore,
     pub(crate) mesh: Mesh,
+    pub(crate) format: Arc<AtomicU32>,
     pub(crate) environment: &'a Environment,
     pub(crate) options: &'a NodeOptions,
 }
@@ -199,7 +205,7 @@ const fn is_allowed_when_full(content: &Content) -> bool {
 impl QuorumEngine {
     /// Creates an engine that knows no slot configuration yet.
     pub(crate) fn new(parts: EngineParts<'_>) -> Arc<Self> {
-        let EngineParts { me, incarnation, store, mesh, environment, options } = parts;
+        let EngineParts { me, incarnation, store, mesh, format, environment, options } = parts;
         let strong = options.strong.clone();
         let for_proposer = proposer_options(options);
         let bounds = for_proposer.bounds;
@@ -207,6 +213,7 @@ impl QuorumEngine {
         let this = Arc::new(Self {
             me,
             mesh,
+            format,
             wall: Arc::clone(&environment.wall),
             proposer: Mutex::new(Proposer::new(ProposerId { node: me.node, incarnation }, for_proposer, environment.seed ^ 0x9a)),
             acceptor: Mutex::new(Acceptor::new(me, for_acceptor)),
@@ -256,14 +263,34 @@ impl QuorumEngine {
         (self.wall)()
     }
 
-    /// A slot's configuration in the latest known council state.
-    pub(crate) fn configuration(&self, slot: Slot) -> Option<Arc<Configuration>> {
-        self.configurations.load().get(slot).cloned()
+    /// A slot's configurations in the latest known council state.
+    pub(crate) fn tables(&self, slot: Slot) -> Option<Arc<SlotTables>> {
+        self.configurations.load().tables(slot).cloned()
+    }
+
+    /// The configuration of a register, which is in `slot`.
+    pub(crate) fn configuration(&self, slot: Slot, key: &KeyName) -> Option<Arc<Configuration>> {
+        self.configurations.load().tables(slot).map(|tables| Arc::clone(tables.of_key(key)))
+    }
+
+    /// The configuration of a namespace's keys in a slot.
+    pub(crate) fn configuration_in(&self, ns: &Namespace, slot: Slot) -> Option<Arc<Configuration>> {
+        self.configurations.load().in_namespace(ns, slot).cloned()
+    }
+
+    /// The namespace whose own table holds a register, or `None` if the default table does (Q21).
+    fn own_table(&self, key: &KeyName) -> Option<Namespace> {
+        self.configurations.load().namespaces().namespace_of(key).cloned()
     }
 
     /// One configuration for each distinct replica set. Empty before the cluster is bootstrapped.
     pub(crate) fn distinct_configurations(&self) -> Vec<Arc<Configuration>> {
         self.configurations.load().distinct()
+    }
+
+    /// The same for the keys of one namespace.
+    pub(crate) fn distinct_configurations_in(&self, ns: &Namespace) -> Vec<Arc<Configuration>> {
+        self.configurations.load().distinct_in(ns).to_vec()
     }
 
     /// Dispatches the given work, and all work that results from it, until none is left.
@@ -283,7 +310,7 @@ impl QuorumEngine {
             Output::Send { to, request } if to == self.me => work.push_back(QuorumWork::Request { to: ReplyTo::Here, request }),
             Output::Send { to, request } => match self.hedge_after(to, &request) {
                 Some(delay) => self.timers.after(delay, DueWork::Hedge { to, request: Box::new(request) }),
-                None => self.send(to.node, &request, false),
+                None => self.send_for_proposer(to, &request),
             },
             Output::After { micros, timer } => self.timers.after(Duration::from_micros(micros), DueWork::Timer(timer)),
             Output::Done { operation, result, course } => self.end(operation, ProposalOutcome::Done { result, course }),
@@ -304,11 +331,11 @@ impl QuorumEngine {
         if let AcceptorRequest::Accept { key, record, .. } = &request.ask {
             self.recent_states.record_session(key, &record.envelope, || micros(self.began.elapsed()));
         }
-        let (known, wanted) =
-            (self.configuration(request.scope.slot), hints::summarize_accept(&request, |key| self.local_revision(request.scope.slot, key)));
+        let known = self.tables(request.scope.slot);
+        let wanted = hints::summarize_accept(&request, |key| self.local_revision(request.scope.slot, key));
         let effects = {
             let mut acceptor = lock(&self.acceptor);
-            let effects = acceptor.take(&self.store, known.as_deref(), to, request);
+            let effects = acceptor.handle(&self.store, known.as_ref(), to, request);
             self.hint(wanted.as_ref(), &effects.rows);
             self.persist(effects)
         };
@@ -360,6 +387,7 @@ impl QuorumEngine {
         match to {
             ReplyTo::Here => work.push_back(QuorumWork::Response(response)),
             ReplyTo::Peer(outbox) => self.reply(&outbox, &response),
+            ReplyTo::BallotReader(outbox) => self.reply_without_record(&outbox, &response),
         }
     }
 
@@ -377,7 +405,7 @@ impl QuorumEngine {
     fn route_response(&self, response: Answer, work: &mut VecDeque<QuorumWork>) {
         match response.tag.asker() {
             Requester::Proposer => {
-                self.remember_read(&response);
+                self.end_fetch(&response, work);
                 let outputs = lock(&self.proposer).answer(self.now(), response);
                 work.extend(outputs.into_iter().map(QuorumWork::Output));
             }
@@ -394,8 +422,8 @@ impl QuorumEngine {
     /// Gives the proposer a slot's configuration, because it has none or an outdated one. If this daemon does not have it either, a later
     /// council state delivers it.
     fn configure_proposer(&self, slot: Slot, work: &mut VecDeque<QuorumWork>) {
-        let Some(configuration) = self.configuration(slot) else { return };
-        let outputs = lock(&self.proposer).configure(self.now(), configuration);
+        let Some(tables) = self.tables(slot) else { return };
+        let outputs = lock(&self.proposer).configure_tables(self.now(), tables);
         work.extend(outputs.into_iter().map(QuorumWork::Output));
     }
 
@@ -409,23 +437,24 @@ impl QuorumEngine {
     /// Applies a new council state: slots enter their new phases, departing replicas delete their keys, and parked requests are retried.
     pub(crate) fn adopt(&self, state: &ClusterState) {
         let before = self.configurations.load_full();
-        let after = Arc::new(SlotConfigurations::of(state, &before));
+        let after = SlotConfigurations::of(state, &before);
         self.configurations.store(Arc::clone(&after));
-        let is_new = |now: &Configuration| before.get(now.slot).is_none_or(|then| then.phase < now.phase);
-        for configuration in after.iter().filter(|configuration| is_new(configuration)) {
-            self.enter_phase(configuration);
+
+        let is_new = |now: &SlotTables| before.tables(now.default_table().slot).is_none_or(|then| then.phase() < now.phase());
+        for tables in after.iter().filter(|tables| is_new(tables)) {
+            self.enter_phase(tables);
         }
         self.unpark();
     }
 
     /// Moves the acceptor and the proposer to a later phase of a slot.
-    fn enter_phase(&self, configuration: &Arc<Configuration>) {
-        let slot = configuration.slot;
-        let is_mine = configuration.joined(self.me).is_some();
+    fn enter_phase(&self, tables: &Arc<SlotTables>) {
+        let slot = tables.default_table().slot;
+        let is_mine = tables.iter().any(|configuration| configuration.joined(self.me).is_some());
         let mut work = VecDeque::new();
         if is_mine || isochrone_quorum::View::slot(&self.store, slot).is_some() {
             let mut acceptor = lock(&self.acceptor);
-            let effects = acceptor.adopt(&self.store, configuration);
+            let effects = acceptor.adopt_tables(&self.store, tables);
             let effects = self.persist(effects);
             drop(acceptor);
             effects.answers.into_iter().for_each(|(to, response)| self.respond(to, response, &mut work));
@@ -433,7 +462,7 @@ impl QuorumEngine {
         self.owners.reset_backoff(slot);
         let mut proposer = lock(&self.proposer);
         if proposer.phase(slot).is_some() {
-            let outputs = proposer.configure(self.now(), Arc::clone(configuration));
+            let outputs = proposer.configure_tables(self.now(), Arc::clone(tables));
             work.extend(outputs.into_iter().map(QuorumWork::Output));
         }
         drop(proposer);
@@ -459,7 +488,7 @@ impl QuorumEngine {
                     DueWork::Hedge { to, request } => {
                         let is_late = lock(&self.proposer).awaits(request.tag);
                         if is_late {
-                            self.send(to.node, &request, false);
+                            self.send_for_proposer(to, &request);
                         }
                     }
                     DueWork::Deadline(operation) => self.expire(operation),

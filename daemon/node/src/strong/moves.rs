@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -11,15 +11,12 @@ use futures_util::stream::FuturesUnordered;
 use isochrone_command::admin::StrongMoves;
 use isochrone_council::{Command, Role, SlotClass};
 use isochrone_ident::{Slot, lock};
-use isochrone_quorum::{
-    Answer, Configuration, KeyName, MoveOutput, Mover, MoverOptions, Phase, Proposal, ProposalKind, Requester, RoundId,
-};
+use isochrone_quorum::{Answer, Phase, Requester, RoundId, SlotTables};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::operate::ProposalOutcome;
+use super::slot_move::SlotMoveProgress;
 use super::{QuorumEngine, QuorumWork, ReplyTo};
-use crate::options::StrongOptions;
 use crate::strong::path::StrongPath;
 
 /// How often the leader checks for moving slots.
@@ -27,9 +24,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// How often it reports finished ones to the council while others are still moving. Each report makes every daemon rebuild its view of all
 /// slots, which costs more than moving many empty ones.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// A move that makes no progress for this long restarts. A replica of the sealed majority may have lost its disk, and the move would
-/// otherwise wait for its keys forever although another could replace it.
-const STALL_TIMEOUT: Duration = Duration::from_secs(8);
+/// The most slots that move at once if other daemons may drive them. Each such move is a call, and a peer serves only so many.
+const DELEGATED_MAX: usize = 128;
 
 /// Receives the acceptors' responses for one mover or collector, under a round id of its own.
 pub(super) struct ResponseChannel<'a> {
@@ -68,80 +64,6 @@ impl QuorumEngine {
     }
 }
 
-/// How many keys one slot's move certifies concurrently, so that all moves together stay within `strong.move_keys`.
-fn move_window(options: &StrongOptions) -> usize {
-    (options.move_keys / options.move_slots.max(1)).max(1)
-}
-
-/// The progress counters of a running move.
-#[derive(Debug, Default)]
-pub(crate) struct SlotMoveProgress {
-    pub(crate) listed: AtomicU64,
-    pub(crate) certified: AtomicU64,
-    has_timed_out: AtomicBool,
-}
-
-/// Drives one slot's move. Returns `true` when all keys are certified, and `false` if the move must restart or has already ended.
-async fn drive_slot(context: &StrongPath, configuration: Arc<Configuration>, progress: &SlotMoveProgress) -> bool {
-    let strong = &context.strong;
-    let mut line = ResponseChannel::open(strong, Requester::Mover);
-    let options = MoverOptions { window: move_window(&context.local.options.strong), ..MoverOptions::default() };
-    let slot = configuration.slot;
-    let transfer = strong.slot_transfer_time(slot);
-    let mut mover = Mover::new(line.number, options, configuration);
-    let mut identities = FuturesUnordered::new();
-    let mut outputs = mover.start();
-    let (mut late_at, mut steps, mut moved_at) = (None, 0, Instant::now());
-    loop {
-        for output in outputs {
-            match output {
-                MoveOutput::Send { to, request } => strong.send_bulk(to, request),
-                MoveOutput::After { micros } => {
-                    late_at = Some(Instant::now() + Duration::from_micros(micros).max(strong.step()) + transfer)
-                }
-                MoveOutput::Identify(key) => identities.push(identity_round(strong, slot, key)),
-                MoveOutput::Certified => return true,
-                MoveOutput::Superseded => return false,
-            }
-        }
-        let is_stale = strong.configuration(slot).is_none_or(|known| !known.phase.is_joint());
-        if is_stale || moved_at.elapsed() > STALL_TIMEOUT.max(strong.deadline()) + transfer {
-            return false;
-        }
-        let late = async {
-            match late_at {
-                Some(at) => tokio::time::sleep_until(at).await,
-                None => std::future::pending().await,
-            }
-        };
-        outputs = tokio::select! {
-            biased;
-            response = line.answers.recv() => match response {
-                Some(response) => mover.answer(response),
-                None => return false,
-            },
-            Some((key, is_done)) = identities.next() => mover.identified(&key, is_done),
-            () = late => {
-                progress.has_timed_out.store(true, Ordering::Relaxed);
-                mover.late()
-            }
-        };
-        let now = mover.progress();
-        if now.steps != steps {
-            (steps, moved_at) = (now.steps, Instant::now());
-        }
-        progress.listed.fetch_max(now.listed as u64, Ordering::Relaxed);
-        progress.certified.fetch_max(now.certified as u64, Ordering::Relaxed);
-    }
-}
-
-/// Runs an identity round, so that the key's value is chosen under the JOINT configuration.
-async fn identity_round(strong: &QuorumEngine, slot: Slot, key: KeyName) -> (KeyName, bool) {
-    let proposal = Proposal { handed_over: true, ..Proposal::from(ProposalKind::ReadForUpdate) };
-    let ended = strong.propose(slot, key.clone(), proposal, Instant::now() + strong.deadline_for(&key, 0)).await;
-    (key, matches!(ended, ProposalOutcome::Done { result: Ok(_), .. }))
-}
-
 /// Drives all slot moves whenever this daemon is the council's leader. Never returns.
 pub(crate) async fn drive(context: Arc<StrongPath>) {
     loop {
@@ -171,20 +93,28 @@ async fn drive_epoch(context: &StrongPath) {
             return;
         }
         let configurations = context.strong.configurations.load_full();
-        let waiting = configurations.joint().filter(|configuration| configuration.phase == joint && !begun.contains(&configuration.slot));
         let options = &context.local.options.strong;
         let mut has_waiting = false;
-        for configuration in waiting.cloned().collect::<Vec<_>>() {
+        for tables in configurations.joint().filter(|tables| tables.phase() == joint) {
+            let slot = tables.default_table().slot;
+            if begun.contains(&slot) {
+                continue;
+            }
             // An empty slot costs a few small messages, so only the send queue limits how many move at once.
-            let is_replica = context.local.view.load().placement.strong.read_set(configuration.slot).any(|node| node == context.local.id());
-            let is_empty = is_replica && context.strong.store.slot_totals(configuration.slot).bytes == 0;
-            if running.len() >= options.move_slots.max(if is_empty && is_prompt == Some(true) { options.channel_queue / 4 } else { 0 }) {
+            let is_replica = tables.iter().all(|table| table.current.iter().any(|replica| replica.member == context.strong.me));
+            let is_empty = is_replica && context.strong.store.slot_totals(slot).bytes == 0;
+            let mut running_max = options.move_slots.max(if is_empty && is_prompt == Some(true) { options.channel_queue / 4 } else { 0 });
+            if tables.own().next().is_some() {
+                running_max = running_max.min(DELEGATED_MAX);
+            }
+            if running.len() >= running_max {
                 has_waiting = true;
                 continue;
             }
-            begun.insert(configuration.slot);
-            running.push(move_one(context, configuration));
+            begun.insert(slot);
+            running.push(move_one(context, Arc::clone(tables)));
         }
+
         let until = Instant::now() + PAUSE;
         let done_before = done.len();
         while let Ok(Some((slot, has_moved))) = tokio::time::timeout_at(until, running.next()).await {
@@ -208,10 +138,10 @@ async fn drive_epoch(context: &StrongPath) {
     }
 }
 
-async fn move_one(context: &StrongPath, configuration: Arc<Configuration>) -> (Slot, bool) {
-    let slot = configuration.slot;
+async fn move_one(context: &StrongPath, tables: Arc<SlotTables>) -> (Slot, bool) {
+    let slot = tables.default_table().slot;
     let progress = context.strong.moves.of(slot);
-    (slot, drive_slot(context, configuration, &progress).await)
+    (slot, context.move_slot(&tables, &progress).await)
 }
 
 /// Reports the slots that have moved to the council (Q14f).
@@ -250,7 +180,7 @@ impl SlotMoves {
 
     fn measure(&self, configurations: &super::SlotConfigurations) {
         let mut slots = lock(&self.slots);
-        slots.retain(|slot, _| configurations.get(*slot).is_some_and(|configuration| configuration.phase.is_joint()));
+        slots.retain(|slot, _| configurations.tables(*slot).is_some_and(|tables| tables.phase().is_joint()));
         let (listed, certified) = sums(slots.values());
         metrics::gauge!("isochrone_strong_slots_moving").set(configurations.joint().count() as f64);
         metrics::gauge!("isochrone_strong_keys_to_certify").set(listed.saturating_sub(certified) as f64);

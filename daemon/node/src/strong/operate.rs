@@ -57,7 +57,7 @@ impl FinishedOperation {
 /// An RPC to another daemon's strong path.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum StrongRequest {
-    /// The sender owns the key's slot, and its proposals keep losing to the receiver's. Asks the receiver to forward its writes of the key.
+    /// The sender's proposals keep losing to the receiver's. Asks the receiver to forward its writes and transactions on the key.
     Claim {
         /// The key.
         key: KeyName,
@@ -92,7 +92,7 @@ pub(crate) enum StrongReply {
 impl QuorumEngine {
     /// The local acceptor's state of a key, if this daemon is a replica. Its promise may belong to another daemon's last write.
     pub(super) fn own(&self, slot: Slot, key: &KeyName) -> Option<KeyState> {
-        self.configuration(slot)?.joined(self.me)?;
+        self.configuration(slot, key)?.joined(self.me)?;
         isochrone_quorum::View::key(&self.store, slot, key)
     }
 
@@ -176,8 +176,8 @@ impl StrongPath {
     pub(crate) async fn operate(&self, key: KeyName, mut proposal: Proposal, deadline: Instant) -> FinishedOperation {
         let slot = slot_of(&key.namespace, key.key.as_bytes());
         let (mut estimate_micros, mut lost) = (None, None);
-        if let (ProposalKind::Change(change), Some(configuration)) = (&proposal.want, self.strong.configuration(slot)) {
-            self.strong.count_write(slot);
+        if let (ProposalKind::Change(change), Some(configuration)) = (&proposal.want, self.strong.configuration(slot, &key)) {
+            self.strong.count_write(&configuration);
             let owner = self.strong.owner(&configuration);
             let estimates = self.estimates(&configuration, owner, self.strong.is_still_warm(slot, &key));
             let pattern = if owner == self.local.id() { None } else { self.strong.write_pattern(&key) };
@@ -199,13 +199,18 @@ impl StrongPath {
             estimate_micros = choice.micros;
             if choice.way == WriteRoute::Owner {
                 // The owner may be reachable from here but unable to reach a quorum. Keep half of the time for a local attempt.
-                match self.forward_proposal(owner, &key, proposal, halfway(deadline)).await {
+                let mut outcome = self.forward_proposal(owner, &key, proposal, halfway(deadline)).await;
+                if let ForwardOutcome::Outbid(back) = outcome {
+                    // Writers that fell back would keep a distant owner from finishing in time, and so make each other fall back.
+                    outcome = self.forward_proposal(owner, &key, back, deadline).await;
+                }
+                match outcome {
                     ForwardOutcome::Ended(finished) => return FinishedOperation { estimate_micros, ..finished },
-                    ForwardOutcome::Returned(back) => proposal = back,
+                    ForwardOutcome::Returned(back) | ForwardOutcome::Outbid(back) => proposal = back,
                     ForwardOutcome::Lost(back, pending) => (proposal, lost) = (back, Some(pending)),
                 }
             } else if owner == self.local.id() {
-                self.strong.acquire(slot);
+                self.strong.acquire_if_default(&configuration);
             }
         }
         FinishedOperation { estimate_micros, ..self.operate_here(slot, key, proposal, lost, deadline).await }
@@ -235,7 +240,7 @@ impl StrongPath {
                 }
                 ProposalOutcome::Forward { to, proposal: left } => {
                     self.strong.record_write_pattern(&key, WritePattern::Shared);
-                    let owner = self.strong.configuration(slot).map_or(to, |configuration| self.strong.owner(&configuration));
+                    let owner = self.strong.configuration(slot, &key).map_or(to, |configuration| self.strong.owner(&configuration));
                     if owner == self.local.id() {
                         self.strong.claim(key.clone(), to);
                         proposal = Proposal { handed_over: true, ..left };
@@ -243,7 +248,7 @@ impl StrongPath {
                     }
                     match self.forward_proposal(owner, &key, left, deadline).await {
                         ForwardOutcome::Ended(finished) => return resolve_outcome(finished, lost, &expect, deadline).await,
-                        ForwardOutcome::Returned(back) => proposal = back,
+                        ForwardOutcome::Returned(back) | ForwardOutcome::Outbid(back) => proposal = back,
                         ForwardOutcome::Lost(back, pending) => (proposal, lost) = (back, Some(pending)),
                     }
                 }
@@ -256,6 +261,7 @@ impl StrongPath {
         let response = match wire::read(body)? {
             StrongRequest::Claim { key } => {
                 self.strong.record_write_pattern(&key, WritePattern::Shared);
+                self.strong.contended_keys.record_rival(&key);
                 StrongReply::Noted
             }
             StrongRequest::Sign => StrongReply::Noted,

@@ -81,10 +81,19 @@ impl SlotOwners {
 }
 
 impl QuorumEngine {
+    /// Whether this is a slot's current configuration in the default table. Only that table has slot promises (Q21).
+    pub(super) fn is_default_table(&self, configuration: &Configuration) -> bool {
+        self.configurations.load().tables(configuration.slot).is_some_and(|tables| tables.default_table().table == configuration.table)
+    }
+
+    fn default_configuration(&self, slot: Slot) -> Option<Arc<Configuration>> {
+        self.configurations.load().tables(slot).map(|tables| Arc::clone(tables.default_table()))
+    }
+
     /// The slot's owner.
     pub(crate) fn owner(&self, configuration: &Configuration) -> NodeId {
         let known = lock(&self.owners.state).known.get(&configuration.slot).map(|(_, node)| *node);
-        if let Some(owner) = known.filter(|&owner| self.can_forward_to(owner)) {
+        if let Some(owner) = known.filter(|&owner| self.is_default_table(configuration) && self.can_forward_to(owner)) {
             return owner;
         }
         let replicas = configuration.current.iter().map(|replica| replica.member.node);
@@ -92,11 +101,13 @@ impl QuorumEngine {
         first.or_else(|| replicas.clone().next()).unwrap_or(self.me.node)
     }
 
-    /// If this daemon owns the key's slot, tells `winner` that the key is contended. A daemon that wins every round would otherwise never
-    /// notice the others, and they would starve.
+    /// Handles a lost round. If this daemon owns the key's slot or runs transactions that contend for the key, it notifies `winner`. A
+    /// daemon that wins every round would otherwise never notice the others, and they would starve.
     pub(crate) fn claim(&self, key: KeyName, winner: NodeId) {
-        let configuration = self.configuration(slot_of(&key.namespace, key.key.as_bytes()));
-        if winner == self.me.node || configuration.is_none_or(|configuration| self.owner(&configuration) != self.me.node) {
+        self.record_lost_round(&key);
+        let configuration = self.configuration(slot_of(&key.namespace, key.key.as_bytes()), &key);
+        let is_owner = configuration.is_some_and(|configuration| self.owner(&configuration) == self.me.node);
+        if winner == self.me.node || !(is_owner || self.contended_keys.has(&key)) {
             return;
         }
         let (mesh, body) = (self.mesh.clone(), wire::encode(&StrongRequest::Claim { key }));
@@ -110,8 +121,17 @@ impl QuorumEngine {
     }
 
     /// Counts a write to the slot by a client of this daemon.
-    pub(crate) fn count_write(&self, slot: Slot) {
-        *lock(&self.owners.state).wrote.entry(slot).or_default() += 1;
+    pub(crate) fn count_write(&self, configuration: &Configuration) {
+        if self.is_default_table(configuration) {
+            *lock(&self.owners.state).wrote.entry(configuration.slot).or_default() += 1;
+        }
+    }
+
+    /// Requests the slot's promise if that helps the keys of this configuration.
+    pub(super) fn acquire_if_default(&self, configuration: &Configuration) {
+        if self.is_default_table(configuration) {
+            self.acquire(configuration.slot);
+        }
     }
 
     /// Requests the slot's promise in the background, unless it is already held or was requested recently.
@@ -119,7 +139,7 @@ impl QuorumEngine {
         let mut outputs = {
             let mut proposer = lock(&self.proposer);
             // Without a quorum, only the local replica would promise, and it would later reject the real owner.
-            if proposer.holds(slot) || self.quorum_timeout(slot).is_none() {
+            if proposer.holds(slot) || self.default_configuration(slot).and_then(|known| self.majority_micros(&known)).is_none() {
                 return;
             }
             let mut state = lock(&self.owners.state);
@@ -132,9 +152,9 @@ impl QuorumEngine {
             drop(state);
             let mut outputs = Vec::new();
             if proposer.phase(slot).is_none()
-                && let Some(configuration) = self.configuration(slot)
+                && let Some(tables) = self.tables(slot)
             {
-                outputs.extend(proposer.configure(self.now(), configuration));
+                outputs.extend(proposer.configure_tables(self.now(), tables));
             }
             outputs.extend(proposer.acquire(slot));
             outputs
@@ -150,7 +170,7 @@ impl QuorumEngine {
     /// continue.
     fn acquire_own(&self, from: usize) -> usize {
         let is_own = |slot: &Slot| {
-            let configuration = self.configuration(*slot);
+            let configuration = self.default_configuration(*slot);
             configuration.is_some_and(|known| !known.phase.is_joint() && self.owner(&known) == self.me.node)
         };
         let is_missing = |slot: &Slot| is_own(slot) && !lock(&self.proposer).holds(*slot);
@@ -219,7 +239,7 @@ impl QuorumEngine {
         };
         let mut by_owner: BTreeMap<NodeId, Vec<(Slot, u32)>> = BTreeMap::new();
         for (slot, writes) in wrote {
-            let Some(configuration) = self.configuration(slot) else { continue };
+            let Some(configuration) = self.default_configuration(slot) else { continue };
             let owner = self.owner(&configuration);
             if owner != self.me.node && writes >= WRITES_MIN {
                 by_owner.entry(owner).or_default().push((slot, writes));

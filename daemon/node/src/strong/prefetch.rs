@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use isochrone_config::Mode;
 use isochrone_ident::Slot;
-use isochrone_quorum::{KeyName, Outcome, Proposal, ProposalKind, View as _};
+use isochrone_quorum::{Configuration, KeyName, Outcome, Proposal, ProposalKind, View as _};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::read_copies::ReadStart;
@@ -42,8 +42,7 @@ pub(crate) async fn prefetch(context: Arc<StrongPath>) {
 impl StrongPath {
     async fn prefetch_all(&self) {
         let mut rest = Duration::ZERO;
-        // Some slots may have a reachable quorum while others do not.
-        for slot in Slot::all().filter(|&slot| !self.strong.store.is_empty(slot) && self.strong.quorum_timeout(slot).is_some()) {
+        for slot in Slot::all().filter(|&slot| !self.strong.store.is_empty(slot)) {
             let started = Instant::now();
             let wanted = self.wanted_copies(&self.local.view.load_full(), slot);
             rest += (started.elapsed() * PAUSE_PER_SCAN_TIME)
@@ -62,11 +61,16 @@ impl StrongPath {
     /// The keys of a slot that should be prefetched. Empty unless this daemon is a replica.
     fn wanted_copies(&self, view: &ClusterView, slot: Slot) -> Vec<KeyName> {
         let mut wanted = Vec::new();
-        if self.strong.configuration(slot).is_none_or(|configuration| configuration.joined(self.strong.me).is_none()) {
+        let Some(tables) = self.strong.tables(slot) else { return wanted };
+        // Some replica sets may have a reachable quorum while others do not.
+        let is_usable = |table: &&Arc<Configuration>| table.joined(self.strong.me).is_some() && self.strong.quorum_timeout(table).is_some();
+        let usable = Vec::from_iter(tables.iter().filter(is_usable).map(|configuration| configuration.table));
+        if usable.is_empty() {
             return wanted;
         }
         self.strong.store.walk(slot, None, &mut |name, held| {
-            let spec = view.namespace(&name.namespace).filter(|spec| spec.mode == Mode::Strong);
+            let spec =
+                view.namespace(&name.namespace).filter(|spec| spec.mode == Mode::Strong && usable.contains(&tables.of_key(&name).table));
             if spec.zip(held.accepted).is_some_and(|(spec, accepted)| self.strong.chosen.should_prefetch(&name, &accepted.envelope, spec)) {
                 wanted.push(name);
             }

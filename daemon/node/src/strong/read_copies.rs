@@ -179,7 +179,7 @@ impl StrongPath {
             return CopyLookup::Copy(copy);
         }
         let Some(copy) = self.copy_within(oldest_ms, key, session) else { return CopyLookup::Nothing };
-        self.strong.quorum_timeout(slot_of(&key.namespace, key.key.as_bytes())).map_or(CopyLookup::Copy(copy), CopyLookup::Older)
+        self.strong.quorum_timeout_of(key).map_or(CopyLookup::Copy(copy), CopyLookup::Older)
     }
 
     /// The fallback when no quorum is reachable. At level `local`, serves a stale copy within the namespace's `max_staleness`.

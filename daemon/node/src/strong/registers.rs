@@ -7,7 +7,7 @@ use isochrone_ident::{WallMicros, lock};
 use isochrone_placement::slot_of;
 use isochrone_quorum::{
     Act, Age, Attempt, Change, Content, Envelope, Failure, FailureReason, KeyName, LockOptions, Outcome, Proposal, ProposalKind, Registers,
-    Revision, SessionId, TransactionOptions, clear,
+    Revision, SessionId, TransactionOptions, TransactionRequest, clear, id_in_namespace,
 };
 use rand::RngExt;
 use tokio::time::Instant;
@@ -97,6 +97,17 @@ impl Registers for StrongPath {
             drawn = self.draw();
         }
         drawn
+    }
+
+    fn record_id(&self, id: u128, request: &TransactionRequest) -> u128 {
+        let keys = request.keys();
+        let Some(ns) = self.home_namespace(&keys) else { return id };
+        // A retry must find the same record. A namespace can get a table at any time, but `stay_in_regions` never changes.
+        let is_with_keys = match request.name {
+            Some(_) => self.local.view.load().stays_in_regions(ns),
+            None => self.strong.configurations.load().namespaces().contains(ns),
+        };
+        if is_with_keys { id_in_namespace(id, ns) } else { id }
     }
 }
 

@@ -1,10 +1,14 @@
 //! Latency estimates from measured round trips, for routing writes (Q12) and hedging reads (M8).
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use isochrone_gossip::LinkState;
-use isochrone_ident::{NodeId, Region, Slot};
-use isochrone_quorum::{AcceptorRequest, Configuration, Estimates, Member, QUORUM_MICROS, Request, Requester, nearest_quorum_micros};
+use isochrone_ident::{Namespace, NodeId, Region};
+use isochrone_placement::slot_of;
+use isochrone_quorum::{
+    AcceptorRequest, Configuration, Estimates, KeyName, Member, QUORUM_MICROS, Request, Requester, nearest_quorum_micros,
+};
 
 use super::QuorumEngine;
 use crate::strong::path::StrongPath;
@@ -39,11 +43,26 @@ impl QuorumEngine {
         }
     }
 
-    /// The latency of the nearest quorum, maximized over a sample of slots. 0 if no quorum is reachable.
+    /// The latency of the nearest quorum, maximized over a sample of slots: for the default table, and for each namespace with its own. It
+    /// is 0 if no quorum is reachable.
+    pub(super) fn quorum_micros_by_table(&self) -> (u64, BTreeMap<Namespace, u64>) {
+        let micros = |configuration: &Configuration| self.majority_micros(configuration).map_or(0, |micros| micros + QUORUM_MICROS);
+        let mut default = 0;
+        let mut own = BTreeMap::new();
+        for tables in self.configurations.load().iter().step_by(SAMPLED_EVERY) {
+            default = default.max(micros(tables.default_table()));
+            for (ns, configuration) in tables.own() {
+                let farthest: &mut u64 = own.entry(ns.clone()).or_default();
+                *farthest = micros(configuration).max(*farthest);
+            }
+        }
+        (default, own)
+    }
+
+    /// The highest of these latencies.
     pub(crate) fn quorum_micros(&self) -> u64 {
-        let configurations = self.configurations.load();
-        let some = configurations.iter().step_by(SAMPLED_EVERY);
-        some.filter_map(|configuration| self.majority_micros(configuration)).max().map_or(0, |farthest| farthest + QUORUM_MICROS)
+        let (default, own) = self.quorum_micros_by_table();
+        own.into_values().fold(default, u64::max)
     }
 
     /// The round trip from here to the slot's nearest quorum.
@@ -52,9 +71,13 @@ impl QuorumEngine {
     }
 
     /// How long a read that has a fallback should wait for the slot's nearest quorum. `None` if no quorum is reachable.
-    pub(crate) fn quorum_timeout(&self, slot: Slot) -> Option<Duration> {
-        let configuration = self.configuration(slot)?;
-        self.majority_micros(&configuration).map(|micros| Duration::from_micros(2 * micros) + READ_MARGIN)
+    pub(crate) fn quorum_timeout(&self, configuration: &Configuration) -> Option<Duration> {
+        self.majority_micros(configuration).map(|micros| Duration::from_micros(2 * micros) + READ_MARGIN)
+    }
+
+    /// The same for a key.
+    pub(super) fn quorum_timeout_of(&self, key: &KeyName) -> Option<Duration> {
+        self.quorum_timeout(&*self.configuration(slot_of(&key.namespace, key.key.as_bytes()), key)?)
     }
 }
 
@@ -63,6 +86,11 @@ const SAMPLED_EVERY: usize = 256;
 /// A hedged read is sent after 1.5 round trips to the nearest quorum, plus this.
 const HEDGE_MARGIN: Duration = Duration::from_millis(5);
 
+/// The time after which a response is late, given the round trip in microseconds.
+pub(super) fn hedge_delay(micros: u64) -> Duration {
+    Duration::from_micros(micros + micros / 2) + HEDGE_MARGIN
+}
+
 impl QuorumEngine {
     /// How long to delay a read from a replica outside the nearest quorum (M8), or `None` to send the request at once. Writes are never
     /// delayed, so that every replica gets them.
@@ -70,14 +98,15 @@ impl QuorumEngine {
         if !matches!(request.ask, AcceptorRequest::Read { .. }) || request.tag.asker() != Requester::Proposer {
             return None;
         }
-        let configuration = self.configuration(request.scope.slot).filter(|configuration| configuration.next.is_none())?;
+        let configuration =
+            self.configuration(request.scope.slot, request.ask.key()?).filter(|configuration| configuration.next.is_none())?;
         let rank = |member: Member| self.round_trip_micros(member.node).map(|micros| (micros, member));
         let mut nearest: Vec<(u64, Member)> = configuration.members().filter_map(rank).collect();
         nearest.sort_unstable();
         let needed = configuration.current.len() / 2 + 1;
         let &(majority, _) = nearest.get(needed - 1)?;
         let is_needed = nearest[..needed].iter().any(|&(_, member)| member == to);
-        (!is_needed).then(|| Duration::from_micros(majority + majority / 2) + HEDGE_MARGIN)
+        (!is_needed).then(|| hedge_delay(majority))
     }
 }
 
@@ -87,7 +116,9 @@ impl StrongPath {
         let majority_micros = self.strong.majority_micros(configuration);
         let is_here = owner == self.local.id();
         let owner_micros = if is_here { None } else { self.strong.round_trip_micros(owner) };
-        let owner_majority_micros = owner_micros.and_then(|_| self.majority_micros_of(configuration, owner));
+        // Without a grant, the owner needs a prepare too.
+        let owner_trips = if self.strong.is_default_table(configuration) { 1 } else { 2 };
+        let owner_majority_micros = owner_micros.and_then(|_| Some(owner_trips * self.majority_micros_of(configuration, owner)?));
         Estimates { majority_micros, is_warm, owner_micros, owner_majority_micros }
     }
 

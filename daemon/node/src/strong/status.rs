@@ -20,7 +20,7 @@ impl QuorumEngine {
         let mut placement = StrongPlacement::default();
         let mut owners = BTreeMap::new();
         let mut replicas = BTreeMap::new();
-        for configuration in self.configurations.load().iter() {
+        for configuration in self.configurations.load().iter().map(|tables| tables.default_table()) {
             *placement.phases.entry(configuration.phase.0).or_default() += 1;
             *owners.entry(self.owner(configuration)).or_default() += 1;
             for member in configuration.members() {
@@ -62,7 +62,7 @@ impl StrongPath {
 
     /// The placement of a strong key, or `None` before the cluster is bootstrapped.
     pub(crate) fn strong_key_placement(&self, ns: &Namespace, key: &Key, slot: Slot) -> Option<KeyPlacement> {
-        let configuration = self.strong.configuration(slot)?;
+        let configuration = self.strong.configuration_in(ns, slot)?;
         let nodes = |replicas: &[isochrone_quorum::Replica]| self.local.replica_views(replicas.iter().map(|replica| replica.member.node));
         Some(KeyPlacement {
             ns: ns.to_string(),

@@ -18,12 +18,17 @@ const TRANSFERS_PER_OPERATION: u32 = 2;
 impl QuorumEngine {
     /// Updates the proposer with the current round trip to a quorum, which scales its back-off (Q13) and step timeout.
     pub(crate) fn update_timeouts(&self) {
-        let farthest = self.quorum_micros();
+        let (default, mut own) = self.quorum_micros_by_table();
+        own.retain(|_, micros| *micros > 0);
+        let farthest = own.values().copied().fold(default, u64::max);
         if farthest == 0 {
             return;
         }
         let mut proposer = lock(&self.proposer);
-        proposer.set_round_trip_micros(farthest);
+        if default > 0 {
+            proposer.set_round_trip_micros(default);
+        }
+        proposer.set_own_round_trips(own);
         if !Mutation::FixedStep.is_planted(self.mutation) {
             let step = micros(self.options.step).max(farthest.saturating_mul(STEP_TRIPS));
             self.step_micros.store(step, Ordering::Relaxed);
@@ -44,7 +49,7 @@ impl QuorumEngine {
     /// The timeout for an operation that writes `bytes` to `key`. The current value may have to be transferred too.
     pub(crate) fn deadline_for(&self, key: &KeyName, bytes: usize) -> Duration {
         // A moving slot needs two majorities, and each phase change restarts its rounds.
-        let is_moving = self.configuration(slot_of(&key.namespace, key.key.as_bytes())).is_some_and(|known| known.phase.is_joint());
+        let is_moving = self.tables(slot_of(&key.namespace, key.key.as_bytes())).is_some_and(|known| known.phase().is_joint());
         self.deadline() * (1 + u32::from(is_moving)) + self.transfer_time_of(key, bytes) * TRANSFERS_PER_OPERATION
     }
 
@@ -59,7 +64,7 @@ impl QuorumEngine {
         self.transfer_time(usize::try_from(self.store.slot_totals(slot).bytes).unwrap_or(usize::MAX))
     }
 
-    fn transfer_time(&self, bytes: usize) -> Duration {
+    pub(super) fn transfer_time(&self, bytes: usize) -> Duration {
         Duration::from_micros(transfer_micros(bytes, self.options.bytes_per_second_min))
     }
 }

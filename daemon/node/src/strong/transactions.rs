@@ -169,12 +169,19 @@ impl StrongPath {
     }
 
     /// Waits until the transactions in `ahead` are decided. If this one writes intents (`marks`), also waits until their commits are
-    /// recorded. Returns early if the request is certain to be rejected. Fails if one of them is stuck.
+    /// recorded. Returns early if the request is certain to be rejected. Fails if one of them is stuck, and passing it may help.
     async fn wait_for_turn(&self, request: &TransactionRequest, marks: bool, ahead: Vec<QueueEntry>) -> Result<(), Elapsed> {
+        // What delays a transaction on the same keys would delay this one too, and then both would conflict as well.
+        let keys = request.keys();
+        let may_pass = !marks || ahead.iter().any(|entry| entry.has_other_keys(&keys));
         for until_gone in [false, marks] {
             let mut waiting: FuturesUnordered<_> = ahead.iter().map(|entry| entry.clone().passed(until_gone)).collect();
             while !waiting.is_empty() && !is_outdated(self, request) {
-                timeout(self.strong.deadline(), waiting.next()).await?;
+                if may_pass {
+                    timeout(self.strong.deadline(), waiting.next()).await?;
+                } else {
+                    waiting.next().await;
+                }
             }
         }
         Ok(())

@@ -14,10 +14,17 @@ use tokio::sync::watch;
 #[derive(Debug, Clone)]
 pub(super) struct QueueEntry {
     writes: bool,
+    /// All keys of the transaction.
+    keys: Arc<[KeyName]>,
     is_decided: watch::Receiver<bool>,
 }
 
 impl QueueEntry {
+    /// Whether the transaction has a key that is not among `keys`, which are sorted.
+    pub(super) fn has_other_keys(&self, keys: &[KeyName]) -> bool {
+        self.keys.iter().any(|key| keys.binary_search(key).is_err())
+    }
+
     /// Waits until the transaction is decided, or with `until_released` until it has released its keys.
     pub(super) async fn passed(mut self, until_released: bool) {
         // An error means that it has released them.
@@ -33,7 +40,7 @@ pub(super) struct TransactionQueues(Mutex<BTreeMap<KeyName, VecDeque<QueueEntry>
 #[derive(Debug)]
 pub(super) struct QueueGuard {
     turns: Arc<TransactionQueues>,
-    keys: Vec<KeyName>,
+    keys: Arc<[KeyName]>,
     is_decided: watch::Sender<bool>,
 }
 
@@ -46,8 +53,13 @@ impl TransactionQueues {
             return None;
         }
         let (is_decided, ahead) = (watch::Sender::new(false), conflicts(&lines, &keys, writes));
-        for key in &keys {
-            lines.entry(key.clone()).or_default().push_back(QueueEntry { writes, is_decided: is_decided.subscribe() });
+        let keys = Arc::<[KeyName]>::from(keys);
+        for key in keys.iter() {
+            lines.entry(key.clone()).or_default().push_back(QueueEntry {
+                writes,
+                keys: Arc::clone(&keys),
+                is_decided: is_decided.subscribe(),
+            });
         }
         Some((QueueGuard { turns: Arc::clone(self), keys, is_decided }, ahead))
     }
@@ -77,7 +89,7 @@ impl QueueGuard {
 impl Drop for QueueGuard {
     fn drop(&mut self) {
         let (mut lines, own) = (lock(&self.turns.0), self.is_decided.subscribe());
-        for key in &self.keys {
+        for key in self.keys.iter() {
             let Some(line) = lines.get_mut(key) else { continue };
             line.retain(|ticket| !ticket.is_decided.same_channel(&own));
             if line.is_empty() {

@@ -188,10 +188,9 @@ impl StrongPath {
     /// Repeats a write under its request id until its outcome is known (Q10). Contenders in several regions can make an attempt time out
     /// before they have all met at the owner (Q13).
     async fn retry_unknown(&self, key: &KeyName, proposal: Proposal, mut finished: FinishedOperation, until: Instant) -> FinishedOperation {
-        let slot = isochrone_placement::slot_of(&key.namespace, key.key.as_bytes());
         let retry = Proposal { handed_over: false, ..proposal.lost() };
         while finished.result == Err(Failure::OutcomeUnknown) && !finished.may_run_elsewhere {
-            let has_time = self.strong.quorum_timeout(slot).is_some_and(|needed| Instant::now() + needed <= until);
+            let has_time = self.strong.quorum_timeout_of(key).is_some_and(|needed| Instant::now() + needed <= until);
             if !has_time || self.check_strong_write().is_err() {
                 break;
             }

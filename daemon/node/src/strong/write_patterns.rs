@@ -32,6 +32,8 @@ pub(crate) struct WritePatterns {
     learned: Mutex<LatestByKey<(WritePattern, Instant)>>,
     /// For keys in this daemon's own slots: the last writer.
     writers: Mutex<LatestByKey<LastWriter>>,
+    /// When a round of this daemon last lost to another proposer.
+    lost_rounds: Mutex<LatestByKey<Instant>>,
 }
 
 /// The daemon that last wrote a key.
@@ -53,6 +55,15 @@ impl QuorumEngine {
     /// The write pattern of a key whose slot another daemon owns, if known.
     pub(crate) fn write_pattern(&self, key: &KeyName) -> Option<WritePattern> {
         lock(&self.write_patterns.learned).get(key).filter(|(_, at)| at.elapsed() < PATTERN_TTL).map(|(pattern, _)| *pattern)
+    }
+
+    pub(super) fn record_lost_round(&self, key: &KeyName) {
+        lock(&self.write_patterns.lost_rounds).put(key, Instant::now());
+    }
+
+    /// Whether a round on the key has lost within an operation's deadline. Its rejections show that this daemon reaches a quorum.
+    pub(super) fn has_lost_round(&self, key: &KeyName) -> bool {
+        lock(&self.write_patterns.lost_rounds).get(key).is_some_and(|at| at.elapsed() < self.deadline())
     }
 
     /// Records that a client of `writer` writes `key` through this daemon. Returns the pattern to report to `writer`.

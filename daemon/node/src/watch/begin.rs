@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::backlog::ResumePoint;
 use super::hub::{self, JoinRequest, Joiner};
+use crate::cluster::residency::Residency;
 use crate::watch::WatchService;
 
 /// The number of attempts to join a hub. A hub may exit just as a watcher arrives, and a new one is then started.
@@ -50,6 +51,13 @@ impl WatchService {
     /// Adds a listener, which learns of every change from then on.
     pub(crate) async fn listen(self: &Arc<Self>, ns: &Namespace, listener: Weak<dyn KeyListener>) -> Result<(), Refusal> {
         self.check_watch(ns)?;
+        // The hub would read and keep the values (P10).
+        if self.local.view.load().residency([ns]) == Residency::Outside
+            && listener.upgrade().is_some_and(|listener| listener.wants_states())
+        {
+            let asked = "a keyspace notification outside the namespace's regions".into();
+            return Err(Refusal::WrongMode { ns: ns.clone(), asked, allowed_by: "stay_in_regions = false".into() });
+        }
         for _ in 0..TRIES {
             let (reply, begun) = oneshot::channel();
             let joiner = Joiner::Listener { listener: Weak::clone(&listener), reply };

@@ -38,6 +38,7 @@ mod peers;
 #[cfg(test)]
 mod pinned;
 mod reading;
+pub(crate) mod relay;
 mod replay;
 mod serve;
 mod sources;

@@ -29,7 +29,7 @@ impl ChangeSources {
         let spec = view.namespace(ns)?;
         let mut sources = Self { me: context.local.id(), ..Self::default() };
         if spec.mode == Mode::Strong {
-            sources.quorums = context.strong_path.strong.distinct_configurations();
+            sources.quorums = context.strong_path.strong.distinct_configurations_in(ns);
             if sources.quorums.is_empty() {
                 // The replicas are not known yet. An empty set can never be satisfied.
                 sources.elsewhere.insert(Vec::new());

@@ -1,9 +1,11 @@
 //! The data messages between nodes, encoded with `postcard`. The mesh negotiates the wire version through ALPN (M3).
 
 pub(crate) mod cache;
+pub(crate) mod commands;
 pub(crate) mod departure;
 pub(crate) mod error;
 pub(crate) mod frames;
+pub(crate) mod mirror;
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -111,6 +113,13 @@ pub(crate) const WRITE_LEASE: ServiceId = ServiceId(62);
 pub(crate) const FETCH_TABLE: ServiceId = ServiceId(63);
 /// The traffic and the size of namespaces at the receiver (P8). Since cluster format 8.
 pub(crate) const NAMESPACE_USE: ServiceId = ServiceId(64);
+/// Lets the receiver drive one table's move of a strong slot. The request is a `Scope`, and the response says whether all keys are
+/// certified. Since cluster format 8.
+pub(crate) const STRONG_MOVE: ServiceId = ServiceId(65);
+/// The stream of a client's request, from a daemon outside the regions of a namespace that stays in them (P10). Since cluster format 8.
+pub(crate) const RELAY: ServiceId = ServiceId(66);
+/// The same for Redis commands.
+pub(crate) const RELAY_REDIS: ServiceId = ServiceId(67);
 
 /// Watermarks that hold for every receiver: of one member, or the minimum of several.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,13 +11,14 @@ mod rows;
 mod slots;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use isochrone_ident::Slot;
 
 use rows::{PageBounds, StagedRows};
 pub use rows::{Row, SlotState, View, WriteSequence};
 
-use crate::{AcceptorResponse, Answer, Configuration, Member, Mutation, Nack, Phase, Request, Why};
+use crate::{AcceptorResponse, Answer, Configuration, Member, Mutation, Nack, Phase, Request, SlotTables, TableHash, Why};
 
 /// Limits of an acceptor.
 #[derive(Debug, Clone, Copy)]
@@ -66,6 +67,8 @@ pub struct Acceptor<T> {
     last: WriteSequence,
     held: BTreeMap<WriteSequence, Vec<(T, Answer)>>,
     held_count: usize,
+    /// The tables of the adopted phase, for the slots that have several. They only save reads at the next phase.
+    adopted: BTreeMap<Slot, Arc<SlotTables>>,
 }
 
 /// The decision on a request: rows to write, and the response to send once they are durable.
@@ -90,19 +93,32 @@ impl<T> Acceptor<T> {
     /// Creates the acceptor of a member's store at startup.
     #[must_use]
     pub fn new(me: Member, options: AcceptorOptions) -> Self {
-        Self { me, options, staged: StagedRows::default(), last: WriteSequence::default(), held: BTreeMap::new(), held_count: 0 }
+        Self {
+            me,
+            options,
+            staged: StagedRows::default(),
+            last: WriteSequence::default(),
+            held: BTreeMap::new(),
+            held_count: 0,
+            adopted: BTreeMap::new(),
+        }
     }
 
-    /// Handles a request. `known` is the newest configuration of its slot that this daemon has from the council. If it is newer than the
-    /// slot's phase, it is adopted first (Q4).
+    /// [`Acceptor::handle`] for a slot with one table.
     pub fn take(&mut self, view: &impl View, known: Option<&Configuration>, to: T, request: Request) -> Effects<T> {
+        self.handle(view, known.map(only_table).as_ref(), to, request)
+    }
+
+    /// Handles a request. `known` has the newest configurations of its slot that this daemon has from the council. If they are newer than
+    /// the slot's phase, they are adopted first (Q4).
+    pub fn handle(&mut self, view: &impl View, known: Option<&Arc<SlotTables>>, to: T, request: Request) -> Effects<T> {
         let slot = request.scope.slot;
         let mine = self.staged.slot(view, slot);
         let needed = mine.map_or(request.scope.phase, |mine| mine.phase.max(request.scope.phase));
-        let Some(known) = known.filter(|known| known.phase >= needed) else {
+        let Some(known) = known.filter(|known| known.phase() >= needed) else {
             return Effects { rows: Vec::new(), place: None, answers: Vec::new(), unlearned: Some((to, request)) };
         };
-        let (mut rows, state) = self.adopt_rows(mine, known);
+        let (mut rows, state) = self.adopt_rows(view, mine, known);
         let adopted = self.write(&rows, false);
         let decision = self.decide(view, known, state, &request);
         let own = self.write(&decision.rows, decision.is_volatile);
@@ -129,10 +145,15 @@ impl<T> Acceptor<T> {
         Vec::new()
     }
 
-    /// Adopts a configuration from the council without a request (Q4, Q14h). A replica that left the slot deletes its keys. Does nothing if
-    /// the configuration is already adopted.
+    /// [`Acceptor::adopt_tables`] for a slot with one table.
     pub fn adopt(&mut self, view: &impl View, known: &Configuration) -> Effects<T> {
-        let (rows, _) = self.adopt_rows(self.staged.slot(view, known.slot), known);
+        self.adopt_tables(view, &only_table(known))
+    }
+
+    /// Adopts a slot's configurations from the council without a request (Q4, Q14h). A replica that left a table deletes its keys. Does
+    /// nothing if they are already adopted.
+    pub fn adopt_tables(&mut self, view: &impl View, known: &Arc<SlotTables>) -> Effects<T> {
+        let (rows, _) = self.adopt_rows(view, self.staged.slot(view, known.default_table().slot), known);
         let sequence = self.write(&rows, false);
         Effects { rows, place: sequence, answers: Vec::new(), unlearned: None }
     }
@@ -185,6 +206,10 @@ impl<T> Acceptor<T> {
     }
 }
 
+fn only_table(configuration: &Configuration) -> Arc<SlotTables> {
+    Arc::new(Arc::new(configuration.clone()).into())
+}
+
 /// Builds a rejection that writes no rows.
 fn refuse(why: Why, phase: Phase, state: &SlotState, key_promised: crate::Ballot) -> AcceptorDecision {
     AcceptorDecision::unchanged(AcceptorResponse::Refused(Nack {
@@ -200,4 +225,7 @@ struct SlotRequest<'a> {
     slot: Slot,
     state: SlotState,
     request: &'a Request,
+    tables: &'a SlotTables,
+    /// The table that the request is for.
+    table: TableHash,
 }

@@ -3,18 +3,22 @@
 use super::rows::{Row, SlotState, View};
 use super::slots::{CopiedState, done};
 use super::{Acceptor, AcceptorDecision, SlotRequest, refuse};
-use crate::{Accepted, AcceptorRequest, AcceptorResponse, Ballot, Configuration, KeyName, KeyState, Mutation, Request, Why};
+use crate::{Accepted, AcceptorRequest, AcceptorResponse, Ballot, Configuration, KeyName, KeyState, Mutation, Request, SlotTables, Why};
 
 impl<T> Acceptor<T> {
     /// Decides a request for a slot that has already adopted `known`.
-    pub(super) fn decide(&self, view: &impl View, known: &Configuration, state: SlotState, request: &Request) -> AcceptorDecision {
+    pub(super) fn decide(&self, view: &impl View, tables: &SlotTables, state: SlotState, request: &Request) -> AcceptorDecision {
+        let key = request.ask.key();
+        let known = match key {
+            Some(key) => tables.of_key(key),
+            None => tables.of_digest(request.scope.table).unwrap_or(tables.default_table()),
+        };
         let slot = known.slot;
         if let Some(why) = self.check_scope(known, request, &state) {
             return refuse(why, state.phase, &state, self.promised(view, request));
         }
-        let key = request.ask.key();
         let own = key.and_then(|key| self.staged.key(view, slot, key));
-        self.dispatch(view, &SlotRequest { slot, state, request }, own)
+        self.dispatch(view, &SlotRequest { slot, state, request, tables, table: known.table }, own)
     }
 
     /// Returns the reason to reject a request because of its scope, if any (Q4).
@@ -22,7 +26,7 @@ impl<T> Acceptor<T> {
         let scope = request.scope;
         if scope.phase < state.phase && !self.has_planted_bug(Mutation::NoPhaseCheck) {
             Some(Why::Phase)
-        } else if state.joined.is_none() {
+        } else if known.joined(self.me).is_none() {
             Some(Why::NotMember)
         } else if scope.table != known.table && !self.has_planted_bug(Mutation::NoPhaseCheck) {
             Some(Why::Table)

@@ -14,7 +14,7 @@ use crate::{Ballot, KeyName, KeyState, Phase};
 pub struct SlotState {
     /// The phase that it has adopted. It only grows.
     pub phase: Phase,
-    /// The epoch since which it has been in the slot's sets, or `None` if it is not a member.
+    /// The epoch since which it has been in the sets of one of the slot's tables, or `None` if it is not a member.
     pub joined: Option<Epoch>,
     /// Ballots with a counter at or below this are rejected. It only grows while the acceptor stays in the slot's sets.
     pub floor: u64,
@@ -182,13 +182,20 @@ impl StagedRows {
         }
     }
 
-    /// A page of the keys after `after`.
-    pub(crate) fn page(&self, view: &impl View, slot: Slot, after: Option<&KeyName>, bounds: PageBounds) -> KeyPage {
+    /// A page of the keys after `after` for which `is_listed` holds.
+    pub(crate) fn page(
+        &self,
+        view: &impl View,
+        slot: Slot,
+        after: Option<&KeyName>,
+        bounds: PageBounds,
+        is_listed: impl Fn(&KeyName) -> bool,
+    ) -> KeyPage {
         let mut page = KeyPage::default();
         let mut staged = self.keys_after(slot, after).map(|(key, (state, _))| (key, state)).peekable();
         let add = |page: &mut KeyPage, key: &KeyName, state: &Option<KeyState>| match state {
-            Some(state) => page.add(key.clone(), state.clone(), bounds),
-            None => true,
+            Some(state) if is_listed(key) => page.add(key.clone(), state.clone(), bounds),
+            _ => true,
         };
         if !self.wiped.contains_key(&slot) {
             view.walk(slot, after, &mut |key, state| {
@@ -199,7 +206,7 @@ impl StagedRows {
                 }
                 match staged.next_if(|(staged, _)| **staged == key) {
                     Some((key, state)) => add(&mut page, key, state),
-                    None => page.add(key, state, bounds),
+                    None => !is_listed(&key) || page.add(key, state, bounds),
                 }
             });
         }

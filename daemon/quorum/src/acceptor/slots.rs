@@ -1,8 +1,10 @@
 //! Phase adoption (Q4, Q14h) and slot-level requests: promises, listings, floors and copies.
 
+use std::sync::Arc;
+
 use super::rows::{Row, SlotState, View};
 use super::{Acceptor, AcceptorDecision, SlotRequest, refuse};
-use crate::{Accepted, AcceptorResponse, Ballot, Configuration, Content, KeyName, KeyState, Mutation, Why, accepted_ballot};
+use crate::{Accepted, AcceptorResponse, Ballot, Content, KeyName, KeyState, Mutation, SlotTables, Why, accepted_ballot};
 
 /// The state that a copy request carries, apart from its key (Q14e).
 pub(super) struct CopiedState<'a> {
@@ -13,23 +15,68 @@ pub(super) struct CopiedState<'a> {
 }
 
 impl<T> Acceptor<T> {
-    /// Returns the rows that adopt `known`, if any are needed, and the resulting slot state. Without continuous membership the slot starts
-    /// empty (Q4), and a replica that left deletes its keys (Q14h).
-    pub(super) fn adopt_rows(&self, mine: Option<SlotState>, known: &Configuration) -> (Vec<Row>, SlotState) {
-        let slot = known.slot;
-        if let Some(mine) = mine.filter(|mine| mine.phase >= known.phase) {
+    /// Returns the rows that adopt `known`, if any are needed, and the resulting slot state. Without continuous membership a table starts
+    /// empty (Q4), and a replica that left it deletes its keys (Q14h).
+    pub(super) fn adopt_rows(&mut self, view: &impl View, mine: Option<SlotState>, known: &Arc<SlotTables>) -> (Vec<Row>, SlotState) {
+        let slot = known.default_table().slot;
+        if let Some(mine) = mine.filter(|mine| mine.phase >= known.phase()) {
+            if mine.phase == known.phase() {
+                self.remember(known);
+            }
             return (Vec::new(), mine);
         }
-        let joined = known.joined(self.me);
-        let kept = mine.filter(|mine| mine.joined == joined || self.has_planted_bug(Mutation::NoWipe) && joined.is_some());
-        let fresh = SlotState { phase: known.phase, joined, floor: 0, promised: Ballot::NONE };
-        let state = kept.map_or(fresh, |mine| SlotState { phase: known.phase, joined, ..mine });
+        let joined = known.iter().filter_map(|table| table.joined(self.me)).min();
+        let mut state = SlotState { phase: known.phase(), joined, floor: 0, promised: Ballot::NONE };
         let mut rows = Vec::new();
-        if kept.is_none() && mine.is_some() && !self.has_planted_bug(Mutation::NoWipe) {
-            rows.push(Row::Wipe(slot));
+        if let Some(mine) = mine {
+            let keeps_some = known.iter().any(|table| table.keeps_keys(self.me, &mine));
+            if keeps_some || self.has_planted_bug(Mutation::NoWipe) && joined.is_some() {
+                state.floor = mine.floor;
+                state.promised = mine.promised;
+            }
+            if self.has_planted_bug(Mutation::NoWipe) {
+                // The keys stay.
+            } else if keeps_some {
+                rows = self.erase_left_tables(view, &mine, known);
+            } else if mine.joined.is_some() || joined.is_some() {
+                rows.push(Row::Wipe(slot));
+            }
         }
         rows.push(Row::Slot(slot, state));
+        self.remember(known);
         (rows, state)
+    }
+
+    fn remember(&mut self, known: &Arc<SlotTables>) {
+        let slot = known.default_table().slot;
+        if known.own().next().is_none() {
+            self.adopted.remove(&slot);
+        } else if self.adopted.get(&slot).is_none_or(|adopted| adopted.phase() != known.phase()) {
+            self.adopted.insert(slot, Arc::clone(known));
+        }
+    }
+
+    /// Returns the rows that erase the keys of the tables that this acceptor has not been in all the time (Q21).
+    fn erase_left_tables(&self, view: &impl View, mine: &SlotState, known: &SlotTables) -> Vec<Row> {
+        let slot = known.default_table().slot;
+        let adopted = self.adopted.get(&slot).filter(|adopted| adopted.phase() == mine.phase);
+        // Every epoch changes the phase of every slot. Without these checks, it would make each acceptor read its whole store.
+        if known.iter().all(|table| table.keeps_keys(self.me, mine))
+            || adopted.is_some_and(|adopted| known.keeps_all_keys(adopted, self.me, mine))
+        {
+            return Vec::new();
+        }
+        let mut rows = Vec::new();
+        let mut after = None;
+        loop {
+            let is_stale = |key: &KeyName| !known.of_key(key).keeps_keys(self.me, mine);
+            let page = self.staged.page(view, slot, after.as_ref(), self.page_bounds(), is_stale);
+            after = page.keys.last().map(|(key, _)| key.clone());
+            rows.extend(page.keys.into_iter().map(|(key, _)| Row::Erase(slot, key)));
+            if !page.more {
+                return rows;
+            }
+        }
     }
 
     /// Handles a slot prepare (Q18b). The first page makes the promise. Later pages are served only while that promise is current.
@@ -60,9 +107,10 @@ impl<T> Acceptor<T> {
         }
     }
 
-    /// Returns a page of the slot's keys after `after`.
+    /// Returns a page of the keys after `after` that are on the request's table.
     pub(super) fn page(&self, view: &impl View, context: &SlotRequest<'_>, state: &SlotState, after: Option<&KeyName>) -> AcceptorResponse {
-        let page = self.staged.page(view, context.slot, after, self.page_bounds());
+        let is_on_table = |key: &KeyName| context.tables.of_key(key).table == context.table;
+        let page = self.staged.page(view, context.slot, after, self.page_bounds(), is_on_table);
         AcceptorResponse::Page { slot_promised: state.promised, floor: state.floor, keys: page.keys, more: page.more }
     }
 

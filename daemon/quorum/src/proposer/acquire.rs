@@ -43,8 +43,9 @@ impl Proposer {
         let ballot = Ballot::of_slot(known.slot_seen, me);
         known.slot_seen = ballot.counter;
         let tag = Tag { round: id, step: 0 };
-        for to in known.configuration.members() {
-            out.push(page_request(&known.configuration, to, tag, ballot, None));
+        let configuration = known.tables.default_table();
+        for to in configuration.members() {
+            out.push(page_request(configuration, to, tag, ballot, None));
         }
         let (complete, refused) = (Votes::NOBODY, Votes::NOBODY);
         self.acquiring.insert(id, AcquiringSlot { slot, tag, ballot, listed: BTreeMap::new(), bytes: 0, complete, refused });
@@ -103,7 +104,7 @@ impl Proposer {
         let taken = self.grants.bytes() + self.acquiring.values().map(|acquiring| acquiring.bytes).sum::<usize>();
         let capacity = self.options.grant_bytes.saturating_sub(taken);
         let Some(known) = self.slots.get(&acquiring.slot) else { return false };
-        let configuration = &known.configuration;
+        let configuration = known.tables.default_table();
         let last = keys.last().map(|(key, _)| key.clone());
         for (key, state) in keys {
             acquiring.list(key, state, capacity);
@@ -128,16 +129,17 @@ impl Proposer {
     fn page_refused(&mut self, acquiring: &mut AcquiringSlot, from: Member, nack: &Nack, out: &mut Vec<Output>) -> bool {
         let Some(known) = self.slots.get_mut(&acquiring.slot) else { return false };
         known.slot_seen = known.slot_seen.max(nack.promised.counter).max(nack.floor);
-        if nack.phase > known.configuration.phase {
+        let configuration = known.tables.default_table();
+        if nack.phase > configuration.phase {
             out.push(Output::Learn(acquiring.slot));
             return end(acquiring, false, out);
         }
-        let vote = known.configuration.vote_of(from);
+        let vote = configuration.vote_of(from);
         if acquiring.complete.has(vote) {
             return true;
         }
         acquiring.refused |= vote;
-        known.configuration.can_do_without(acquiring.refused) || end(acquiring, false, out)
+        configuration.can_do_without(acquiring.refused) || end(acquiring, false, out)
     }
 
     /// Ends an attempt that timed out. The slot's keys are then prepared one by one.
@@ -153,6 +155,9 @@ impl Proposer {
 
     /// Takes the grant for a key's first write, if there is one (Q18d).
     pub(super) fn granted(&mut self, key: &KeyName, slot: Slot, phase: Phase) -> Option<WarmPromise> {
+        if self.own_table(slot, key).is_some() {
+            return None;
+        }
         let phase = (!self.has_planted_bug(Mutation::GrantsOutlivePhase)).then_some(phase);
         let granted_promise = self.grants.take(slot, key, phase, self.grant_bounds());
         if let Some(warm) = granted_promise.as_ref().filter(|_| self.has_planted_bug(Mutation::ReuseGrant)) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use foldhash::fast::FixedState;
 
-use crate::{Accepted, Ballot, Configuration, KeyName, Phase};
+use crate::{Accepted, Ballot, KeyName, Phase, SlotTables};
 
 /// A map that is too large for a B-tree, whose every level would be a cache miss. Its order comes from the proposer's seed, and must not
 /// influence any output.
@@ -14,7 +14,7 @@ pub(super) type LookupMap<K, V> = hashbrown::HashMap<K, V, FixedState>;
 /// The proposer's knowledge of a slot.
 #[derive(Debug, Clone)]
 pub(super) struct KnownSlot {
-    pub(super) configuration: Arc<Configuration>,
+    pub(super) tables: Arc<SlotTables>,
     /// The highest floor seen.
     pub(super) floor: u64,
     /// The maximum of all floors and slot promises seen and all slot ballots used. A new slot ballot must exceed it (Q18c).
@@ -22,8 +22,8 @@ pub(super) struct KnownSlot {
 }
 
 impl KnownSlot {
-    pub(super) fn new(configuration: Arc<Configuration>) -> Self {
-        Self { configuration, floor: 0, slot_seen: 0 }
+    pub(super) fn new(tables: Arc<SlotTables>) -> Self {
+        Self { tables, floor: 0, slot_seen: 0 }
     }
 }
 

@@ -21,18 +21,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use foldhash::fast::FixedState;
-use isochrone_ident::{NodeId, Slot, WallMicros};
+use isochrone_ident::{Namespace, NodeId, Slot, WallMicros};
 use serde::{Deserialize, Serialize};
 
 use acquire::AcquiringSlot;
 use grant::SlotGrants;
 use memory::{KnownSlot, LookupMap, SplitMix, WarmKeys};
 pub use operation::{AcceptSent, Failure, FailureReason, Proposal, ProposalKind};
-use round::{PendingOperation, ProposerRound};
+use round::{PendingOperation, ProposerRound, RoundStage};
 
 use crate::{
     Accepted, AcceptorRequest, AcceptorResponse, Answer, Ballot, Bounds, Configuration, Envelope, KeyName, Member, Mutation, Nack, Phase,
-    ProposerId, Request, Requester, RoundId, Tag, Verdict, Votes,
+    ProposerId, Request, Requester, RoundId, SlotTables, Tag, Verdict, Votes,
 };
 
 /// The caller's id for an operation. It must be unique within one proposer.
@@ -212,6 +212,8 @@ pub struct Proposer {
     /// The highest counter, floor or revision seen or used (Q2).
     seen: u64,
     slots: LookupMap<Slot, KnownSlot>,
+    /// The unit of back-off for each namespace with a table of its own, in microseconds.
+    own_round_trips: BTreeMap<Namespace, u64>,
     warm: WarmKeys,
     grants: SlotGrants,
     writing: LookupMap<KeyName, RoundId>,
@@ -232,6 +234,7 @@ impl Proposer {
             random: SplitMix(seed),
             seen: 0,
             slots: LookupMap::default(),
+            own_round_trips: BTreeMap::new(),
             warm: WarmKeys::new(options.warm_keys, options.warm_bytes, hasher.clone()),
             grants: SlotGrants::default(),
             writing: LookupMap::with_hasher(hasher.clone()),
@@ -276,20 +279,30 @@ impl Proposer {
         self.options.round_trip_micros = micros;
     }
 
+    /// The same for the namespaces that have a table of their own.
+    pub fn set_own_round_trips(&mut self, micros: BTreeMap<Namespace, u64>) {
+        self.own_round_trips = micros;
+    }
+
     /// Sets the timeout of later steps. Call it when link latencies change.
     pub fn set_step_micros(&mut self, micros: u64) {
         self.options.step_micros = micros;
     }
 
-    /// Installs a slot's configuration from the council. Promises from an earlier phase are dropped (Q8, Q18e), and the slot's rounds
-    /// restart.
+    /// [`Proposer::configure_tables`] for a slot with one table.
     pub fn configure(&mut self, now: WallMicros, configuration: Arc<Configuration>) -> Vec<Output> {
-        let slot = configuration.slot;
+        self.configure_tables(now, Arc::new(configuration.into()))
+    }
+
+    /// Installs a slot's configurations from the council. Promises from an earlier phase are dropped (Q8, Q18e), and the slot's rounds
+    /// restart.
+    pub fn configure_tables(&mut self, now: WallMicros, tables: Arc<SlotTables>) -> Vec<Output> {
+        let slot = tables.default_table().slot;
         let mut out = Vec::new();
         match self.slots.get_mut(&slot) {
-            Some(known) if known.configuration.phase >= configuration.phase => return out,
-            Some(known) => known.configuration = configuration,
-            None => drop(self.slots.insert(slot, KnownSlot::new(configuration))),
+            Some(known) if known.tables.phase() >= tables.phase() => return out,
+            Some(known) => known.tables = tables,
+            None => drop(self.slots.insert(slot, KnownSlot::new(tables))),
         }
         if !self.has_planted_bug(Mutation::GrantsOutlivePhase) {
             self.grants.end(slot);
@@ -305,7 +318,7 @@ impl Proposer {
     /// Returns the slot's phase, or `None` if the slot has not been configured.
     #[must_use]
     pub fn phase(&self, slot: Slot) -> Option<Phase> {
-        self.slots.get(&slot).map(|known| known.configuration.phase)
+        self.slots.get(&slot).map(|known| known.tables.phase())
     }
 
     /// Whether a write of the key would take one round trip from here (Q12). That is so if a quorum has promised it in advance, if the key
@@ -313,13 +326,18 @@ impl Proposer {
     #[must_use]
     pub fn is_warm(&self, slot: Slot, key: &KeyName) -> bool {
         let Some(phase) = self.phase(slot) else { return false };
-        self.warm.phase(key) == Some(phase) || self.writing.contains_key(key) || self.grants.is_open(slot, key, phase)
+        let is_granted = || self.own_table(slot, key).is_none() && self.grants.is_open(slot, key, phase);
+        self.warm.phase(key) == Some(phase) || self.writing.contains_key(key) || is_granted()
     }
 
-    /// The slot and key of the round that a response belongs to, if that is still running.
+    /// The request of the read that a response belongs to, if that is still waiting for responses. Also returns the highest record that
+    /// acceptors have reported to it.
     #[must_use]
-    pub fn key_of(&self, tag: Tag) -> Option<(Slot, KeyName)> {
-        self.rounds.get(&tag.round).map(|round| (round.slot, round.key.clone()))
+    pub fn read_of(&self, tag: Tag) -> Option<(Request, Option<Accepted>)> {
+        let round = self.rounds.get(&tag.round).filter(|round| round.step == tag.step)?;
+        let RoundStage::Reading { views } = &round.stage else { return None };
+        let request = Request { scope: self.configuration(round)?.scope(), tag, ask: round.request()? };
+        Some((request, views.best().cloned()))
     }
 
     /// Submits an operation on a key. It ends with [`Output::Done`] or [`Output::HandOver`], or when the caller calls
@@ -442,7 +460,7 @@ impl Proposer {
     pub fn resend_to(&self, node: NodeId) -> Vec<Output> {
         let mut out = Vec::new();
         for round in self.rounds.values() {
-            let Some(configuration) = self.configuration(round.slot) else { continue };
+            let Some(configuration) = self.configuration(round) else { continue };
             let votes = configuration.members().filter(|member| member.node == node).map(|member| configuration.vote_of(member));
             for (vote, request) in votes.filter(|vote| !round.has_answered(*vote) && !round.refused.has(*vote)).zip(round.request()) {
                 Self::send(&configuration, round, vote, &request, &mut out);

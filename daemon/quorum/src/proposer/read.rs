@@ -32,7 +32,7 @@ impl Proposer {
     /// Handles the timeout of a read that no acceptor rejected. Resends it to the acceptors that have not responded, and stays in the same
     /// step so that responses in flight still count: a large value may take longer than one timeout. Returns false for any other round.
     pub(super) fn resend_read(&self, round: &mut ProposerRound, out: &mut Vec<Output>) -> bool {
-        let (RoundStage::Reading { views }, Some(configuration)) = (&round.stage, self.configuration(round.slot)) else { return false };
+        let (RoundStage::Reading { views }, Some(configuration)) = (&round.stage, self.configuration(round)) else { return false };
         if round.refused != Votes::NOBODY {
             return false;
         }

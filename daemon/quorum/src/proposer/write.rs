@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use isochrone_ident::{Slot, WallMicros};
+use isochrone_ident::{Namespace, Slot, WallMicros};
 
 use super::memory::WarmPromise;
 use super::round::{AcceptorViews, OperationResult, PendingOperation, ProposerRound, RoundKind, RoundStage, read_outcome};
@@ -67,7 +67,7 @@ impl Proposer {
         if !round.has_work() {
             return self.start_next_batch(now, round, out);
         }
-        let Some(configuration) = self.configuration(round.slot) else {
+        let Some(configuration) = self.configuration(round) else {
             round.enter(RoundStage::Waiting);
             out.push(Output::Learn(round.slot));
             self.set_step_timer(round, out);
@@ -115,7 +115,7 @@ impl Proposer {
         response: AcceptorResponse,
         out: &mut Vec<Output>,
     ) -> bool {
-        let Some(configuration) = self.configuration(round.slot) else { return true };
+        let Some(configuration) = self.configuration(round) else { return true };
         let from = configuration.vote_of(from);
         if from == Votes::NOBODY {
             return true;
@@ -252,7 +252,7 @@ impl Proposer {
         nack: &Nack,
         out: &mut Vec<Output>,
     ) -> bool {
-        let Some(configuration) = self.configuration(round.slot) else { return true };
+        let Some(configuration) = self.configuration(round) else { return true };
         self.observe_floor(round.slot, nack.floor);
         if nack.phase > configuration.phase {
             round.enter(RoundStage::Waiting);
@@ -266,7 +266,7 @@ impl Proposer {
         }
         round.refused |= vote;
         if configuration.can_do_without(round.refused) {
-            let micros = self.options.round_trip_micros.saturating_mul(2).min(self.options.step_micros) + self.transfer_micros(round);
+            let micros = self.round_trip_micros(round).saturating_mul(2).min(self.options.step_micros) + self.transfer_micros(round);
             out.push(Output::After { micros, timer: Timer::Step(round.tag()) });
             return true;
         }
@@ -280,7 +280,7 @@ impl Proposer {
             return self.begin(now, round, out);
         }
         let exponent = if round.kind == RoundKind::Read { 0 } else { round.lost_attempts.min(BACK_OFF_EXPONENT_MAX) };
-        let micros = self.random.up_to((self.options.round_trip_micros << exponent).min(self.options.step_micros));
+        let micros = self.random.up_to((self.round_trip_micros(round) << exponent).min(self.options.step_micros));
         round.enter(RoundStage::Waiting);
         out.push(Output::After { micros, timer: Timer::Step(round.tag()) });
         true
@@ -314,8 +314,19 @@ impl Proposer {
         }
     }
 
-    pub(super) fn configuration(&self, slot: Slot) -> Option<Arc<Configuration>> {
-        self.slots.get(&slot).map(|known| Arc::clone(&known.configuration))
+    pub(super) fn configuration(&self, round: &ProposerRound) -> Option<Arc<Configuration>> {
+        self.slots.get(&round.slot).map(|known| Arc::clone(known.tables.of_key(&round.key)))
+    }
+
+    /// The namespace whose table holds the key, or `None` if the default table does (Q21).
+    pub(super) fn own_table(&self, slot: Slot, key: &KeyName) -> Option<&Namespace> {
+        self.slots.get(&slot)?.tables.namespaces().namespace_of(key)
+    }
+
+    /// The round trip to a majority of the round's table.
+    fn round_trip_micros(&self, round: &ProposerRound) -> u64 {
+        let own = self.own_table(round.slot, &round.key).and_then(|ns| self.own_round_trips.get(ns));
+        own.copied().unwrap_or(self.options.round_trip_micros)
     }
 
     /// Sends a request to every member, so that a dead replica adds no delay as long as a quorum responds.

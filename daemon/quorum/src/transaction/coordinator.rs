@@ -274,10 +274,16 @@ impl<R: Registers> TransactionCoordinator<'_, R> {
         self.request.name.is_some() || self.request.may_write()
     }
 
+    /// Returns the transaction id for attempt `number` of a request with an idempotency key.
+    fn attempt_id(&self, nonce: u128, number: u32) -> TransactionId {
+        let id = nonce.wrapping_add(ATTEMPT_ID_STRIDE.wrapping_mul(u128::from(number)));
+        TransactionId(self.registers.record_id(id, self.request))
+    }
+
     fn begin_attempt(&self, number: u32, keys: Vec<KeyName>) -> TransactionAttempt<'_, R> {
         let transaction = match self.request.name {
-            Some((nonce, _)) => attempt_id(nonce, number),
-            None => TransactionId(self.registers.draw_near(|id| TransactionId(id).record())),
+            Some((nonce, _)) => self.attempt_id(nonce, number),
+            None => TransactionId(self.registers.record_id(self.registers.draw_near(|id| TransactionId(id).record()), self.request)),
         };
         let by = Attempt { transaction, nonce: self.registers.draw() as u64, age: self.age, until: self.request.until };
         TransactionAttempt { of: self, by, name: transaction.record(), keys, revision: AtomicU64::new(0) }
@@ -288,7 +294,7 @@ impl<R: Registers> TransactionCoordinator<'_, R> {
     async fn earlier_result(&self, number: &mut u32) -> Result<Option<Committed>, AttemptError> {
         let Some((nonce, print)) = self.request.name else { return Ok(None) };
         loop {
-            let transaction = attempt_id(nonce, *number);
+            let transaction = self.attempt_id(nonce, *number);
             let name = transaction.record();
             let Some(envelope) = read(self.registers, &name, ProposalKind::Read).await? else { return Ok(None) };
             let Some(record) = envelope.transaction() else { return Ok(None) };
@@ -337,11 +343,6 @@ impl<R: Registers> TransactionCoordinator<'_, R> {
         }
         Ok(Committed { answer: Arc::new(plan.answer(&BTreeMap::new())), is_repeat: false, rest: PendingCleanup::default() })
     }
-}
-
-/// Returns the transaction id for attempt `number` of a request with an idempotency key.
-fn attempt_id(nonce: u128, number: u32) -> TransactionId {
-    TransactionId(nonce.wrapping_add(ATTEMPT_ID_STRIDE.wrapping_mul(u128::from(number))))
 }
 
 fn stored_result(key: KeyName, record: &TransactionRecord, print: u64) -> Result<Committed, AttemptError> {

@@ -4,3 +4,4 @@ mod checker;
 mod model;
 mod procedures;
 mod support;
+mod tables;

@@ -2,4 +2,5 @@
 
 mod disaster;
 mod live_restore;
+mod placement;
 mod support;

@@ -26,6 +26,12 @@ impl SagaDriver {
     /// Converts an action. Writes of strong keys become native actions of the driver, and all others are stored as opaque bytes.
     fn act_of(&self, asked: ApiAction) -> Result<SagaAct, Refusal> {
         let view = self.local.view.load();
+        if let ApiAction::Put { ns, .. } | ApiAction::Delete { ns, .. } | ApiAction::Add { ns, .. } = &asked
+            && view.stays_in_regions(ns)
+        {
+            // The saga's record has the values, and any daemon may drive it.
+            return Err(Refusal::WrongMode { ns: ns.clone(), asked: "a saga step".into(), allowed_by: "stay_in_regions = false".into() });
+        }
         let is_strong = |ns: &Namespace| match view.namespace(ns) {
             Some(spec) => Ok(spec.mode == Mode::Strong),
             None => Err(Refusal::NoSuchNamespace(ns.clone())),
