@@ -34,7 +34,9 @@ impl StrongReplicas {
     pub(crate) fn for_old_snapshot(strong: &ClassPlacement, removed: &Retired) -> Self {
         let mut replicas = Self { joins: Joins::together(strong), leaving: BTreeMap::new() };
         for (&node, stores) in removed {
-            if let Some(&store) = stores.last().filter(|_| lists_node(strong, node)) {
+            if let Some(&store) = stores.last()
+                && lists_node(strong, node)
+            {
                 replicas.leaving.insert(node, store);
             }
         }

@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use isochrone_edge::{ApplyRequest, Operator};
 use isochrone_simulator::shape::Shape;
+use tests::redis::CACHE;
 use tests::run::Plan;
 use tests::scenario::{Scenario, pause, play};
+use tests::shared::lock;
 
+use crate::full_caches::{fill, send};
 use crate::remote_keys::replicas;
 use crate::scripted;
 
@@ -23,7 +26,11 @@ fn on_shape(regions: usize, each: usize, script: impl AsyncFnOnce(Scenario) + 's
 
 /// Applies a file with these settings for the namespace `data`. Returns the changes or the refusal.
 async fn apply(s: &Scenario, settings: &str, dry_run: bool) -> Result<String, String> {
-    let text = format!("[[namespace]]\nname = \"data\"\nmode = \"eventual\"\n{settings}\n");
+    apply_to(s, "data", settings, dry_run).await
+}
+
+async fn apply_to(s: &Scenario, namespace: &str, settings: &str, dry_run: bool) -> Result<String, String> {
+    let text = format!("[[namespace]]\nname = \"{namespace}\"\nmode = \"eventual\"\n{settings}\n");
     let applied = s.at(1, async move |node, _| node.apply(ApplyRequest { text, dry_run, expected_revision: None }).await).await;
     applied.map(|applied| applied.changes.join("\n")).map_err(|refusal| format!("{refusal:?}"))
 }
@@ -134,6 +141,64 @@ fn p8_a_namespace_follows_its_traffic_within_ten_minutes() {
             }
             pause(10_000).await;
             seconds += 10;
+        }
+    });
+}
+
+/// Sends a write through daemon 0 until it succeeds. It may fail while the key's home is down.
+async fn write_cached(s: &Scenario, command: &str) {
+    for _ in 0..30 {
+        if matches!(send(s, 0, CACHE, command).await.as_str(), "OK" | "0" | "1") {
+            return;
+        }
+        pause(500).await;
+    }
+    panic!("{command} keeps failing");
+}
+
+/// Four regions of two daemons. The caches turn over during each move, and a replica crashes in the middle of it.
+#[test]
+fn p8_full_caches_keep_their_hot_keys_and_serve_no_old_value_when_their_policy_changes() {
+    const DAEMONS: usize = 8;
+    let shape = Some(Shape::of(4, 2, false, 1));
+    play(&Plan { shape, cluster_file: "", time: Duration::from_secs(900), ..scripted(None) }, async |s| {
+        lock(&s.world.budgets).extend((0..DAEMONS).map(|daemon| (daemon, (256 << 10, 1 << 20))));
+        s.settle_with_slots().await;
+        let read_all = |prefix| format!("MGET {}", Vec::from_iter((0..KEYS).map(|key| format!("{prefix}{key}"))).join(" "));
+        for key in 0..KEYS {
+            write_cached(&s, &format!("SET hot{key} kept")).await;
+        }
+        pause(1_000).await;
+        let mut filled = 0;
+        for (policy, settings) in
+            ["regions = [\"eu-west\", \"us-west\"]\nreplicas = 2", "replicas_per_region = 1", ""].into_iter().enumerate()
+        {
+            apply_to(&s, "cache", settings, false).await.expect("a policy that can be met");
+            for key in 0..KEYS {
+                send(&s, 2, CACHE, &read_all("hot")).await;
+                send(&s, 6, CACHE, &read_all("changed")).await;
+                let is_deleted = (key + policy) % 3 == 0;
+                write_cached(&s, &if is_deleted { format!("DEL changed{key}") } else { format!("SET changed{key} {policy}") }).await;
+                fill(&s, 3, CACHE, filled..filled + 3, "").await;
+                filled += 3;
+                pause(100).await;
+                if key == 4 {
+                    s.restart(5, true).await;
+                }
+            }
+            settle(&s).await;
+            pause(5_000).await;
+            let stored: usize = send(&s, 0, CACHE, "DBSIZE").await.parse().expect("a number");
+            assert!(stored < 2 * KEYS + filled - 20, "{settings}: the caches are not full");
+            let changed = send(&s, 0, CACHE, &read_all("changed")).await;
+            for (key, value) in changed.trim_matches(['[', ']']).split(' ').enumerate() {
+                let is_deleted = (key + policy) % 3 == 0;
+                assert!(value == "nil" || (!is_deleted && value == policy.to_string()), "{settings}: changed{key} in {changed}");
+            }
+            for daemon in 0..DAEMONS {
+                assert_eq!(send(&s, daemon, CACHE, &read_all("changed")).await, changed, "{settings}: daemon {daemon}");
+                assert_eq!(send(&s, daemon, CACHE, &read_all("hot")).await.matches("kept").count(), KEYS, "{settings}: daemon {daemon}");
+            }
         }
     });
 }

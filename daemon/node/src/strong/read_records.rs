@@ -109,8 +109,7 @@ impl QuorumEngine {
         // A fetch that is long overdue was lost, or it is so large that reads wait for it.
         let is_fetching =
             fetches.by_key.get(key).is_some_and(|fetch| !fetch.waiting.is_empty() || Instant::now() < fetch.due + self.step());
-        let round_trip = self.round_trip_micros(to.node);
-        if let Some(micros) = round_trip.filter(|_| !is_fetching) {
+        if !is_fetching && let Some(micros) = self.round_trip_micros(to.node) {
             fetches.begin(key, (request.tag, to.node), Instant::now() + hedge_delay(micros));
         }
         drop(fetches);

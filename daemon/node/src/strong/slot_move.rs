@@ -52,7 +52,9 @@ async fn drive_table(context: &StrongPath, configuration: Arc<Configuration>, pr
     let mut mover = Mover::new(line.number, options, configuration);
     let mut identities = FuturesUnordered::new();
     let mut outputs = mover.start();
-    let (mut late_at, mut steps, mut moved_at) = (None, 0, Instant::now());
+    let mut late_at = None;
+    let mut steps = 0;
+    let mut moved_at = Instant::now();
     loop {
         for output in outputs {
             match output {

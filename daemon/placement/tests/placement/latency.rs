@@ -189,7 +189,8 @@ fn p3_thirty_regions_beat_the_plain_ring() {
     for goal in GOALS {
         let plain = TableInputs::new(&candidates, 3, goal, &RoundTrips::default()).first_table();
         let table = TableInputs::new(&candidates, 3, goal, &round_trips).first_table();
-        let (ms, plain_ms) = (mean_ms(&table, &candidates, &round_trips, goal), mean_ms(&plain, &candidates, &round_trips, goal));
+        let ms = mean_ms(&table, &candidates, &round_trips, goal);
+        let plain_ms = mean_ms(&plain, &candidates, &round_trips, goal);
         assert!(ms < plain_ms && load_range(&table).1 <= 1.252, "{goal:?}: {ms} ms, plain {plain_ms} ms, {:?}", load_range(&table));
     }
 }
