@@ -127,16 +127,18 @@ fn e10_a_daemon_reads_its_own_writes_without_a_round_trip_until_they_are_replace
     });
 }
 
+/// The replica has the later write before the subscription arrives, so it announces nothing.
 #[test]
-fn e10_an_own_write_that_loses_at_the_replicas_is_not_kept() {
+fn e10_an_own_write_that_loses_at_the_replicas_is_served_only_for_about_a_round_trip() {
     five_regions(None, async |s| {
-        let key = format!("data/{}", remote_keys(&s, "data", 1).await[0]);
-        s.set_clock(2, 400);
+        s.set_clock(0, 400);
         pause(5_000).await;
-        s.put(2, &key, "later").await;
-        s.put(REMOTE, &key, "earlier").await;
-        pause(2_500).await;
-        assert_eq!(s.value(REMOTE, &key).await, s.value(0, &key).await);
+        for key in remote_keys(&s, "data", 8).await {
+            let key = format!("data/{key}");
+            join(s.put(0, &key, "later"), s.put(REMOTE, &key, "earlier")).await;
+            pause(500).await;
+            assert_eq!(s.value(REMOTE, &key).await, "later", "{key}");
+        }
     });
 }
 

@@ -1,12 +1,12 @@
 //! What a daemon keeps of its own writes to keys with remote replicas, so that it can read them back without a round trip.
 //!
 //! ```text
-//!   write ──> a recent state, served for two seconds ──the nearest replica reports it as stored──> a read copy
+//!   write ──> a recent state, served for a round trip ──the nearest replica reports it as stored──> a read copy
 //!   increment ──> responds from the counter's recent state, and refreshes that in the background
 //! ```
 //!
 //! A recent state has no ticket, so no heartbeat advances its watermark. That of a plain write is its own version: it replaces all earlier
-//! writes.
+//! writes. No invalidation may come for it either, because a later write can reach the replica before the subscription does.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +27,10 @@ use crate::cluster::view::ClusterView;
 use crate::eventual::find::KeyLookup;
 use crate::eventual::read::ReadPath;
 
-/// How long a state without a ticket is served.
-const RECENT_FOR: Duration = Duration::from_secs(2);
+/// How long increments build on a counter's state.
+const COUNTER_RECENT_FOR: Duration = Duration::from_secs(2);
+/// How much longer than a read the confirmation of a write may take, because both daemons commit it.
+const COMMITS_TIME: Duration = Duration::from_millis(100);
 /// How many counters are refreshed at a time. Further increments wait for a replica once their state is too old.
 const REFRESHES_MAX: usize = 1024;
 
@@ -38,7 +40,7 @@ struct RecentState {
     key: Key,
     record: Option<Record>,
     watermark: Hlc,
-    at: Instant,
+    served_until: Instant,
 }
 
 impl RecentState {
@@ -68,8 +70,12 @@ impl RecentStates {
         Self { states, bytes_max: usize::try_from(bytes_max).unwrap_or(usize::MAX), refreshes: Arc::new(Semaphore::new(REFRESHES_MAX)) }
     }
 
-    pub(super) fn insert(&self, name: &CopiedKey<'_>, key: &Key, record: Option<Record>, watermark: Hlc) {
-        let state = RecentState { ns: name.ns.clone(), kind: name.kind, key: key.clone(), record, watermark, at: Instant::now() };
+    pub(super) fn insert_counter(&self, name: &CopiedKey<'_>, key: &Key, record: Option<Record>, watermark: Hlc) {
+        self.insert(name, key, record, watermark, Instant::now() + COUNTER_RECENT_FOR);
+    }
+
+    fn insert(&self, name: &CopiedKey<'_>, key: &Key, record: Option<Record>, watermark: Hlc, served_until: Instant) {
+        let state = RecentState { ns: name.ns.clone(), kind: name.kind, key: key.clone(), record, watermark, served_until };
         if state.bytes() <= self.bytes_max / 2 {
             self.states.insert(name.hash(), Arc::new(state));
         } else {
@@ -89,7 +95,7 @@ impl RecentStates {
     fn get(&self, name: &CopiedKey<'_>) -> Option<Arc<RecentState>> {
         let state = self.states.get(&name.hash())?;
         let is_same_key = state.key.as_bytes() == name.key && state.kind == name.kind && state.ns == *name.ns;
-        (is_same_key && state.at.elapsed() < RECENT_FOR).then_some(state)
+        (is_same_key && Instant::now() < state.served_until).then_some(state)
     }
 
     pub(super) fn drop_namespace(&self, ns: &Namespace) {
@@ -108,10 +114,12 @@ impl ReadPath {
         let Some(&nearest) = self.local.mesh.rank(&view.replicas(ns, slot).read).first() else { return };
         self.subscribe_at(nearest, slot);
         self.copies.cache.begin_use();
-        self.copies.recent.insert(&CopiedKey { ns, kind: Kind::Value, key: key.as_bytes() }, key, Some(record.clone()), record.version.hlc);
+        let name = CopiedKey { ns, kind: Kind::Value, key: key.as_bytes() };
+        let confirmation_due = Instant::now() + self.local.mesh.hedge_after(nearest) + COMMITS_TIME;
+        self.copies.recent.insert(&name, key, Some(record.clone()), record.version.hlc, confirmation_due);
     }
 
-    /// This daemon's latest write of a key, if no replica has confirmed it yet.
+    /// This daemon's latest write of a key, until a replica's confirmation has arrived or is overdue.
     pub(crate) fn own_write(&self, name: &CopiedKey<'_>, needs: CopyNeeds<'_>) -> Option<CopiedState> {
         if name.kind != Kind::Value {
             return None;
@@ -154,7 +162,7 @@ impl ReadPath {
             return self.serve_recent(&*self.copies.recent.get(&name)?, wanted.needs());
         };
         // The increment will invalidate the copy.
-        self.copies.recent.insert(&name, wanted.key, copied.record.clone(), copied.watermark);
+        self.copies.recent.insert_counter(&name, wanted.key, copied.record.clone(), copied.watermark);
         Some(copied)
     }
 
@@ -174,7 +182,7 @@ impl ReadPath {
             let view = reads.local.view.load_full();
             let Some(spec) = view.namespace(&ns) else { return };
             let slot = ClusterView::slot(&ns, key.as_bytes());
-            let deadline = Instant::now() + RECENT_FOR;
+            let deadline = Instant::now() + COUNTER_RECENT_FOR;
             let wanted = KeyLookup { spec, slot, ns: &ns, kind: Kind::Counter, key: &key, session: &session, has_token: true, deadline };
             // A failure only makes a later increment wait.
             let _ = reads.fetch(&view, &wanted).await;

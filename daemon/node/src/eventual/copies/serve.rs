@@ -177,7 +177,7 @@ impl ReadPath {
         let Ok(own) = self.undelivered_record(wanted) else { return };
         let record = join(own, response.record.clone());
         if wanted.kind == Kind::Counter {
-            self.copies.recent.insert(&wanted.name(), wanted.key, record.clone(), ticket.shown);
+            self.copies.recent.insert_counter(&wanted.name(), wanted.key, record.clone(), ticket.shown);
         }
         let new_copy = NewCopy { name: wanted.name(), key: wanted.key, record, from, ticket, written_at };
         let is_checked = !self.local.options.has_planted_bug(Mutation::KeepOvertakenCopy);
