@@ -107,7 +107,6 @@ impl Service for PeerRouter {
                 wire::READ_REPAIR => components.reads.serve_read_repair(&body).await,
                 wire::COMPARE => components.anti_entropy.serve_compare(from, &body).await,
                 wire::STRONG => components.strong_path.serve_strong(from, &body),
-                wire::STRONG_MOVE => Box::pin(components.strong_path.serve_move(&body)).await,
                 wire::WATCH => components.watching.serve_watch(&body),
                 wire::UPGRADE => return components.membership.formats.serve(components.local.council.state().council, &body).await,
                 wire::DRAIN => components.membership.serve_drain(&body).await,
@@ -142,6 +141,9 @@ impl Service for PeerRouter {
             }
             Ok(components) if service == wire::QUORUM => {
                 tokio::spawn(Arc::clone(&components.strong_path).serve_quorum(from, channel));
+            }
+            Ok(components) if service == wire::STRONG_MOVE => {
+                tokio::spawn(Arc::clone(&components.strong_path).serve_move(channel));
             }
             Ok(components) if service == wire::WATCH => {
                 tokio::spawn(Arc::clone(&components.watching).serve_change_stream(from, channel));

@@ -98,6 +98,17 @@ fn p9_regional_keys_locks_and_transactions_need_no_other_region() {
     });
 }
 
+/// Daemons in the namespace's region drive its moves if the council's leader is elsewhere.
+#[test]
+fn q21_a_namespace_with_its_own_table_moves_within_seconds() {
+    nine_daemons(None, async |s| {
+        for settings in [r#"regions = ["eu-west"]"#, r#"regions = ["ap-northeast"]"#, "replicas = 5"] {
+            let (_, took) = timed(apply_and_settle(&s, &file(settings))).await;
+            assert!(took < Duration::from_secs(8), "{settings}: {took:?}");
+        }
+    });
+}
+
 #[test]
 fn p9_keys_and_held_locks_move_with_each_change_of_policy() {
     nine_daemons(None, async |s| {

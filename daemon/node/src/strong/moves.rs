@@ -10,9 +10,9 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use isochrone_command::admin::StrongMoves;
 use isochrone_council::{Command, Role, SlotClass};
-use isochrone_ident::{Slot, lock};
+use isochrone_ident::{NodeId, Slot, lock};
 use isochrone_quorum::{Answer, Phase, Requester, RoundId, SlotTables};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
 use super::slot_move::SlotMoveProgress;
@@ -24,8 +24,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// How often it reports finished ones to the council while others are still moving. Each report makes every daemon rebuild its view of all
 /// slots, which costs more than moving many empty ones.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// The most slots that move at once if other daemons may drive them. Each such move is a call, and a peer serves only so many.
-const DELEGATED_MAX: usize = 128;
+/// The most moves that another daemon drives at once. Each takes one of the 1,024 streams that a daemon accepts.
+const DELEGATED_MAX: usize = 256;
 
 /// Receives the acceptors' responses for one mover or collector, under a round id of its own.
 pub(super) struct ResponseChannel<'a> {
@@ -103,10 +103,7 @@ async fn drive_epoch(context: &StrongPath) {
             // An empty slot costs a few small messages, so only the send queue limits how many move at once.
             let is_replica = tables.iter().all(|table| table.current.iter().any(|replica| replica.member == context.strong.me));
             let is_empty = is_replica && context.strong.store.slot_totals(slot).bytes == 0;
-            let mut running_max = options.move_slots.max(if is_empty && is_prompt == Some(true) { options.channel_queue / 4 } else { 0 });
-            if tables.own().next().is_some() {
-                running_max = running_max.min(DELEGATED_MAX);
-            }
+            let running_max = options.move_slots.max(if is_empty && is_prompt == Some(true) { options.channel_queue / 4 } else { 0 });
             if running.len() >= running_max {
                 has_waiting = true;
                 continue;
@@ -160,11 +157,17 @@ async fn complete(context: &StrongPath, from: isochrone_ident::Epoch, slots: &[S
 #[derive(Debug, Default)]
 pub(crate) struct SlotMoves {
     slots: std::sync::Mutex<BTreeMap<Slot, Arc<SlotMoveProgress>>>,
+    delegated: std::sync::Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
 }
 
 impl SlotMoves {
     fn of(&self, slot: Slot) -> Arc<SlotMoveProgress> {
         Arc::clone(lock(&self.slots).entry(slot).or_default())
+    }
+
+    /// Limits the moves that are delegated to a daemon.
+    pub(super) fn permits_at(&self, replica: NodeId) -> Arc<Semaphore> {
+        Arc::clone(lock(&self.delegated).entry(replica).or_insert_with(|| Arc::new(Semaphore::new(DELEGATED_MAX))))
     }
 
     /// The combined progress of all moves.
@@ -176,6 +179,7 @@ impl SlotMoves {
 
     fn clear(&self) {
         lock(&self.slots).clear();
+        lock(&self.delegated).clear();
     }
 
     fn measure(&self, configurations: &super::SlotConfigurations) {

@@ -4,13 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use isochrone_gossip::{Call, PeerBytes};
+use isochrone_gossip::{Channel, Traffic};
 use isochrone_ident::{Namespace, NodeId, Slot};
 use isochrone_quorum::{Configuration, KeyName, MoveOutput, Mover, MoverOptions, Proposal, ProposalKind, Requester, Scope, SlotTables};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::QuorumEngine;
 use super::moves::ResponseChannel;
@@ -18,7 +17,6 @@ use super::operate::ProposalOutcome;
 use crate::options::StrongOptions;
 use crate::strong::path::StrongPath;
 use crate::wire;
-use crate::wire::error::ExchangeError;
 
 /// A move that makes no progress for this long restarts. A replica of the sealed majority may have lost its disk, and the move would
 /// otherwise wait for its keys forever although another could replace it.
@@ -136,11 +134,17 @@ impl StrongPath {
         inside.iter().copied().find(|node| self.strong.can_forward_to(*node)).or(inside.first().copied())
     }
 
+    /// Uses a stream, because a slot with many keys can take longer than a call may.
     async fn delegate_move(&self, replica: NodeId, scope: Scope) -> bool {
-        let call = self.local.mesh.ask(replica, Call::new(wire::STRONG_MOVE, wire::encode(&scope), DELEGATED_TIMEOUT).bulk());
+        let _permit = self.strong.moves.permits_at(replica).acquire_owned().await;
+        let exchange = async {
+            let (mut out, mut incoming) = self.local.mesh.open(replica, wire::STRONG_MOVE, Traffic::Bulk).await.ok()?.split();
+            out.send(wire::encode(&scope)).await.ok()?;
+            wire::read::<bool>(&incoming.message().await.ok()??).ok()
+        };
         let is_certified = tokio::select! {
             biased;
-            response = call => response.is_ok_and(|response| wire::read(&response).unwrap_or(false)),
+            response = timeout(DELEGATED_TIMEOUT, exchange) => response == Ok(Some(true)),
             () = self.local.until_unreachable(replica) => false,
         };
         if !is_certified {
@@ -150,13 +154,25 @@ impl StrongPath {
     }
 
     /// Serves [`wire::STRONG_MOVE`].
-    pub(crate) async fn serve_move(&self, body: &PeerBytes) -> Result<Bytes, ExchangeError> {
-        let scope: Scope = wire::read(body)?;
+    pub(crate) async fn serve_move(self: Arc<Self>, channel: Channel) -> Option<()> {
+        let (mut out, mut incoming) = channel.split();
+        let request = timeout(self.local.options.read_deadline, incoming.message()).await.ok()?.ok()??;
+        let scope: Scope = wire::read(&request).ok()?;
         let tables = self.strong.tables(scope.slot).filter(|tables| tables.phase() == scope.phase);
-        let is_certified = match tables.as_deref().and_then(|tables| tables.of_digest(scope.table)) {
-            Some(configuration) => drive_table(self, Arc::clone(configuration), &SlotMoveProgress::default()).await,
-            None => false,
+        let respond = async {
+            let is_certified = match tables.as_deref().and_then(|tables| tables.of_digest(scope.table)) {
+                Some(configuration) => drive_table(&self, Arc::clone(configuration), &SlotMoveProgress::default()).await,
+                None => false,
+            };
+            out.send(wire::encode(&is_certified)).await.ok()?;
+            // Closing the stream now could discard the response.
+            std::future::pending().await
         };
-        Ok(wire::encode(&is_certified))
+        tokio::select! {
+            biased;
+            // The leader has the response, or has given up.
+            _ = incoming.recv() => Some(()),
+            failed = Box::pin(respond) => failed,
+        }
     }
 }

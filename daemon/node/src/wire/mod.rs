@@ -113,8 +113,8 @@ pub(crate) const WRITE_LEASE: ServiceId = ServiceId(62);
 pub(crate) const FETCH_TABLE: ServiceId = ServiceId(63);
 /// The traffic and the size of namespaces at the receiver (P8). Since cluster format 8.
 pub(crate) const NAMESPACE_USE: ServiceId = ServiceId(64);
-/// Lets the receiver drive one table's move of a strong slot. The request is a `Scope`, and the response says whether all keys are
-/// certified. Since cluster format 8.
+/// A stream that lets the receiver drive one table's move of a strong slot. The request is a `Scope`, and the response says whether all
+/// keys are certified. Since cluster format 8.
 pub(crate) const STRONG_MOVE: ServiceId = ServiceId(65);
 /// The stream of a client's request, from a daemon outside the regions of a namespace that stays in them (P10). Since cluster format 8.
 pub(crate) const RELAY: ServiceId = ServiceId(66);
