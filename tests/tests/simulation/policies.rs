@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use isochrone_edge::{ApplyRequest, Operator};
 use isochrone_simulator::shape::Shape;
 use tests::redis::CACHE;
@@ -200,5 +201,30 @@ fn p8_full_caches_keep_their_hot_keys_and_serve_no_old_value_when_their_policy_c
                 assert_eq!(send(&s, daemon, CACHE, &read_all("hot")).await.matches("kept").count(), KEYS, "{settings}: daemon {daemon}");
             }
         }
+    });
+}
+
+/// The replica that leaves is too far from the reader for a hedge, so it has none of the values.
+#[test]
+fn c8_a_region_that_gains_a_replica_keeps_the_values_that_it_read_elsewhere() {
+    on_shape(5, 1, async |s| {
+        let place = async |third: &str| {
+            let settings = format!("replicate = \"keys\"\nregions = [\"us-east\", \"eu-west\", \"{third}\"]");
+            apply_to(&s, "cache", &settings, false).await.expect("a policy that can be met");
+            settle(&s).await;
+        };
+        let value = "v".repeat(1_000);
+        let hits = async || {
+            let values = join_all((0..KEYS).map(async |key| s.value(4, &format!("cache/key{key}")).await)).await;
+            values.into_iter().filter(|read| *read == value).count()
+        };
+        place("ap-northeast").await;
+        for key in 0..KEYS {
+            s.put(key % 2, &format!("cache/key{key}"), &value).await;
+        }
+        pause(1_000).await;
+        assert_eq!(hits().await, KEYS);
+        place("sa-east").await;
+        assert_eq!(hits().await, KEYS);
     });
 }

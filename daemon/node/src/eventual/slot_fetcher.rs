@@ -31,6 +31,7 @@ use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::announcements::is_announced;
 use crate::eventual::leftovers::Leftovers;
 use crate::eventual::merge::StateExchange;
+use crate::eventual::pull::NAMES_MAX;
 use crate::eventual::repair::AntiEntropy;
 use crate::wire::error::ExchangeError;
 use crate::wire::{self, FetchRequest, FetchResponse, FilledRequest, FilledResponse, SlotPage};
@@ -304,12 +305,22 @@ async fn fetch_from(
         // The source may be a new member, which has yet to learn the stable time.
         response.stable_through = response.stable_through.max(stable);
         let bytes: usize = response.pages.iter().flat_map(|p| &p.entries).map(|e| e.record.bytes() + e.key.as_bytes().len()).sum();
+        let remote_strings = context.states.strings_read_elsewhere(response.pages.iter().flat_map(|page| &page.entries));
         after = commit_pages(context, source, namespaces, slots, after, response).await?;
-        metrics::counter!("isochrone_node_fill_bytes_total").increment(bytes as u64);
-        let pace = bytes as f64 * CONCURRENT_FETCHES as f64 / context.local.options.move_bytes_per_second.max(1) as f64;
-        tokio::time::sleep(Duration::from_secs_f64(pace.min(5.0))).await;
+        pace(context, bytes).await;
+        // C8: without their bytes, the new replica would turn its region's hits into misses.
+        for names in remote_strings.chunks(NAMES_MAX) {
+            pace(context, context.states.fill_remote_strings(None, names.to_vec()).await).await;
+        }
     }
     Ok(())
+}
+
+/// Counts fetched bytes, and pauses to keep the move within its rate.
+async fn pace(context: &SlotFetcher, bytes: usize) {
+    metrics::counter!("isochrone_node_fill_bytes_total").increment(bytes as u64);
+    let seconds = bytes as f64 * CONCURRENT_FETCHES as f64 / context.local.options.move_bytes_per_second.max(1) as f64;
+    tokio::time::sleep(Duration::from_secs_f64(seconds.min(5.0))).await;
 }
 
 /// Commits the pages. Returns the position at which to continue in the first remaining slot.

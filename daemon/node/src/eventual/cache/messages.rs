@@ -54,7 +54,10 @@ impl AntiEntropy {
             CacheRequest::ForgottenThrough => wire::encode(&self.store.forgotten_through()),
             CacheRequest::Forgotten(keys) => wire::encode(&self.states.serve_forgotten(&keys)),
             CacheRequest::HeldBytes(tags) => wire::encode(&self.states.serve_held_bytes(tags)),
-            CacheRequest::FetchBytes(names) => wire::encode(&self.states.fill_remote_strings(Some(from), names).await),
+            CacheRequest::FetchBytes(names) => {
+                self.states.fill_remote_strings(Some(from), names).await;
+                wire::encode(&())
+            }
             CacheRequest::Crashed(started) => wire::encode(&self.operations.recovery.serve_crashed(from, started)),
             CacheRequest::Uses(slots) => wire::encode(&self.states.serve_uses(&slots)),
         })

@@ -9,7 +9,7 @@ use futures_util::{StreamExt, stream};
 use isochrone_gossip::Traffic;
 use isochrone_ident::{Hlc, Kind, NodeId, Slot, lock};
 use isochrone_replica::Entry;
-use isochrone_replica::internal::string_of;
+use isochrone_replica::internal::{lacks_bytes, string_of};
 use isochrone_store::internal::{CachedKey, KeyTag, ReplicatedCache};
 use tokio::time::{sleep, timeout};
 
@@ -75,28 +75,38 @@ impl StateExchange {
         None
     }
 
-    /// Stores the bytes that this replica lacks of the keys. It tries `holder`, and then the nearest replicas.
-    pub(crate) async fn fill_remote_strings(&self, holder: Option<NodeId>, mut names: Vec<RecordName>) {
+    /// Stores the bytes that this replica lacks of the keys. It tries `holder`, and then the nearest replicas. Returns their size.
+    pub(crate) async fn fill_remote_strings(&self, holder: Option<NodeId>, mut names: Vec<RecordName>) -> usize {
         names.retain(|name| self.lacks_bytes(name));
         if names.is_empty() {
-            return;
+            return 0;
         }
+        let mut received = 0;
         let view = self.local.view.load_full();
         let replicas_of = |name: &RecordName| self.reachable_replicas(&view, &name.0, tag_of(name).slot());
         let replicas = BTreeSet::from_iter(names.iter().flat_map(replicas_of).filter(|replica| Some(*replica) != holder));
         for source in holder.into_iter().chain(self.local.mesh.rank(&Vec::from_iter(replicas))) {
             let wanted = Vec::from_iter(names.iter().filter(|name| Some(source) == holder || replicas_of(name).contains(&source)).cloned());
-            self.fill_from(source, &wanted).await;
+            self.fill_from(source, &wanted, &mut received).await;
             names.retain(|name| self.lacks_bytes(name));
         }
         self.audits.request(names.iter().map(tag_of));
+        received
     }
 
-    async fn fill_from(&self, source: NodeId, mut names: &[RecordName]) -> Option<()> {
+    /// The strings in a slot move that lack their bytes, although this region's clients have read them at other regions until now.
+    pub(crate) fn strings_read_elsewhere<'a>(&self, entries: impl Iterator<Item = &'a Entry>) -> Vec<RecordName> {
+        let view = self.local.view.load();
+        let names = entries.filter(|entry| lacks_bytes(&entry.record)).map(|entry| (entry.ns.clone(), entry.kind, entry.key.clone()));
+        names.filter(|name| !view.neighbours.iter().any(|node| view.is_full(*node, &name.0, tag_of(name).slot()))).collect()
+    }
+
+    async fn fill_from(&self, source: NodeId, mut names: &[RecordName], received: &mut usize) -> Option<()> {
         while !names.is_empty() {
             let _hold = self.watermarks.hold_tombstones();
             let mut page = self.pull_page_of(wire::PULL, source, names, Traffic::Foreground).await.ok()?;
             names = &names[page.looked_at..];
+            *received += page.received;
             page.entries.retain(|Entry { ns, kind, key, record }| {
                 string_of(record).is_some() && self.lacks_bytes(&(ns.clone(), *kind, key.clone()))
             });
