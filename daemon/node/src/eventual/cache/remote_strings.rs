@@ -94,7 +94,7 @@ impl StateExchange {
         received
     }
 
-    /// The strings in a slot move that lack their bytes, although this region's clients have read them at other regions until now.
+    /// The fetched strings that lack their bytes, in slots of which no neighbour is a replica. This region reads those from other regions.
     pub(crate) fn strings_read_elsewhere<'a>(&self, entries: impl Iterator<Item = &'a Entry>) -> Vec<RecordName> {
         let view = self.local.view.load();
         let names = entries.filter(|entry| lacks_bytes(&entry.record)).map(|entry| (entry.ns.clone(), entry.kind, entry.key.clone()));
