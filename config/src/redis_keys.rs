@@ -1,9 +1,12 @@
 //! `[[redis_database]]` in the cluster file.
 
+use std::time::Duration;
+
 use isochrone_ident::Namespace;
 
-use crate::key_spec::{KeySpec, Kind, count};
+use crate::key_spec::{KeySpec, Kind, count, span};
 use crate::shape::Shape;
+use crate::units::Span;
 use crate::value::Row;
 
 pub(crate) static REDIS_DATABASE: &[KeySpec] = &[
@@ -28,6 +31,13 @@ pub(crate) static REDIS_DATABASE: &[KeySpec] = &[
     )
     .example("lock:*"),
     KeySpec::new("strong_namespace", Kind::Text(Shape::Namespace), "The strong namespace for strong_keys.").default("strong"),
+    KeySpec::new(
+        "fill_guard",
+        span(Span::secs(1), Span::secs(120)),
+        "For this long after a connection has missed a key, its SET of that key is dropped if another client has deleted or written \
+         the key meanwhile. Set it to the time that your slowest cache fill takes. Needs an evictable namespace.",
+    )
+    .example("10s"),
 ];
 
 /// `[[redis_database]]`: what a Redis database number stands for.
@@ -42,6 +52,8 @@ pub struct RedisDatabaseSpec {
     pub channels: Option<Namespace>,
     /// A strong namespace for the keys that match one of these glob patterns.
     pub strong_keys: Option<(Namespace, Vec<String>)>,
+    /// For how long after a miss the same connection's `SET` loses to other clients' writes.
+    pub fill_guard: Option<Duration>,
 }
 
 impl RedisDatabaseSpec {
@@ -53,6 +65,7 @@ impl RedisDatabaseSpec {
             namespace: namespace("namespace")?,
             channels: namespace("channels"),
             strong_keys: namespace("strong_namespace").zip(patterns),
+            fill_guard: row.time("fill_guard"),
         })
     }
 }

@@ -46,12 +46,53 @@ impl Scenario {
 
     /// Puts a value at `namespace/key` and returns the status.
     pub async fn put(&self, daemon: usize, key: &str, value: &str) -> u16 {
-        self.ask(daemon, Method::PUT, &format!("/v1/kv/{key}"), &[], value).await.status.as_u16()
+        self.put_with(daemon, key, &[], value).await
+    }
+
+    /// Like [`Self::put`], with headers.
+    pub async fn put_with(&self, daemon: usize, key: &str, headers: &[(&str, &str)], value: &str) -> u16 {
+        self.ask(daemon, Method::PUT, &format!("/v1/kv/{key}"), headers, value).await.status.as_u16()
+    }
+
+    /// Reads `namespace/key`, which may have a query.
+    pub async fn get(&self, daemon: usize, key: &str) -> ApiResponse {
+        self.ask(daemon, Method::GET, &format!("/v1/kv/{key}"), &[], "").await
+    }
+
+    /// Deletes `namespace/key`.
+    ///
+    /// # Panics
+    /// If that fails.
+    pub async fn delete(&self, daemon: usize, key: &str) {
+        assert_eq!(self.ask(daemon, Method::DELETE, &format!("/v1/kv/{key}"), &[], "").await.status, 204, "{key}");
+    }
+
+    /// Gets the fill token of `namespace/key`, which is valid for a minute.
+    ///
+    /// # Panics
+    /// If the response has none.
+    pub async fn fill_token(&self, daemon: usize, key: &str) -> String {
+        let response = self.get(daemon, &format!("{key}?fill=60s&wait=0")).await;
+        response.text("isochrone-fill").unwrap_or_else(|| panic!("{key} at daemon {daemon}: {response:?}")).to_owned()
+    }
+
+    /// Sends an invalidation such as `cache?tag=a`, and returns the regions that have not confirmed it.
+    ///
+    /// # Panics
+    /// If that fails.
+    pub async fn invalidate(&self, daemon: usize, target: &str) -> Vec<String> {
+        let response = self.ask(daemon, Method::POST, &format!("/v1/invalidate/{target}"), &[], "").await;
+        assert_eq!(response.status, 200, "{response:?}");
+        let receipt: serde_json::Value = serde_json::from_slice(&response.body).expect("JSON");
+        let missing = receipt["regions"].as_array().into_iter().flatten().filter(|region| region["applied"] != true);
+        let missing = Vec::from_iter(missing.filter_map(|region| region["region"].as_str().map(str::to_owned)));
+        assert_eq!(receipt["settled"], missing.is_empty());
+        missing
     }
 
     /// Returns the value at `namespace/key`, or the status if the read fails.
     pub async fn value(&self, daemon: usize, key: &str) -> String {
-        let response = self.ask(daemon, Method::GET, &format!("/v1/kv/{key}"), &[], "").await;
+        let response = self.get(daemon, key).await;
         if response.status.is_success() {
             String::from_utf8_lossy(&response.body).into_owned()
         } else {

@@ -28,6 +28,8 @@ const SCALE: Scale = Scale {
     is_within_bounds: true,
     page_bytes: 16_000,
     replicates_values: true,
+    uses_fill_tokens: true,
+    invalidates: true,
     log_age: Duration::from_secs(10),
     loss_window: Duration::from_secs(1),
 };
@@ -119,25 +121,39 @@ impl Deployment for Processes {
 
     async fn call(&self, daemon: usize, key: String, call: ApiCall) -> Result<ApiReply, String> {
         let address = self.daemons.borrow()[daemon].http;
-        let (method, route, body) = match call {
-            ApiCall::Get => ("GET", "kv", String::new()),
-            ApiCall::Put(value) => ("PUT", "kv", value),
-            ApiCall::Delete => ("DELETE", "kv", String::new()),
-            ApiCall::GetMap => ("GET", "maps", String::new()),
-            ApiCall::SetFields(fields) => ("POST", "maps", json!({"set": fields}).to_string()),
-            ApiCall::RemoveField(name) => ("POST", "maps", json!({"remove": [name]}).to_string()),
+        let value_path = format!("/v1/kv/cache/{key}");
+        let map_path = format!("/v1/maps/cache/{key}");
+        let wait = format!("wait={}s", ApiCall::WAIT.as_secs());
+        let mut headers = Vec::new();
+        let (method, path, body) = match call.clone() {
+            ApiCall::Get => ("GET", value_path, String::new()),
+            ApiCall::Put(value) => ("PUT", value_path, value),
+            ApiCall::Delete => ("DELETE", value_path, String::new()),
+            ApiCall::GetToFill => ("GET", format!("{value_path}?fill&{wait}"), String::new()),
+            ApiCall::Fill { value, tag, token } => {
+                headers.push(("Cache-Tag", tag));
+                headers.extend(token.map(|token| ("Isochrone-Fill", token)));
+                ("PUT", value_path, value)
+            }
+            ApiCall::InvalidateTag { waits: true } => ("POST", format!("/v1/invalidate/cache?tag={key}&{wait}"), String::new()),
+            ApiCall::InvalidateTag { waits: false } => ("POST", format!("/v1/invalidate/cache?tag={key}"), String::new()),
+            ApiCall::InvalidatePrefix => ("POST", format!("/v1/invalidate/cache?prefix={key}"), String::new()),
+            ApiCall::GetMap => ("GET", map_path, String::new()),
+            ApiCall::SetFields(fields) => ("POST", map_path, json!({"set": fields}).to_string()),
+            ApiCall::RemoveField(name) => ("POST", map_path, json!({"remove": [name]}).to_string()),
         };
-        let send = move || ask(address, method, &format!("/v1/{route}/cache/{key}"), &[], body.as_bytes(), SOON);
+        let send = move || ask(address, method, &path, &headers, body.as_bytes(), SOON);
         let Ok(Attempt::Answered(response)) = spawn_blocking(send).await else { return Err("no response".to_owned()) };
         let age = response.text("isochrone-age-ms").and_then(|age| age.parse().ok()).map(Duration::from_millis);
-        let mut reply = ApiReply { age, ..ApiReply::default() };
+        let mut reply = ApiReply { age, token: response.text("isochrone-fill").map(str::to_owned), ..ApiReply::default() };
         let text = String::from_utf8_lossy(&response.body);
-        if response.is_key_missing() {
+        let is_unsettled = matches!(call, ApiCall::InvalidateTag { waits: true }) && !text.contains("\"settled\":true");
+        if response.is_key_missing() || text.contains("fill-lost") {
             return Ok(reply);
-        } else if !response.status.is_success() {
+        } else if !response.status.is_success() || is_unsettled {
             return Err(format!("{} {text:.200}", response.status));
         }
-        if route == "maps" {
+        if matches!(call, ApiCall::GetMap | ApiCall::SetFields(_) | ApiCall::RemoveField(_)) {
             let mut body: serde_json::Value = serde_json::from_str(&text).expect("JSON");
             reply.fields = serde_json::from_value(body["fields"].take()).expect("a map has fields");
         } else {

@@ -87,6 +87,8 @@ fn service_level(key: &str) -> u32 {
 fn database_requirement(database: &RedisDatabaseSpec) -> Option<FileRequirement> {
     if database.channels.is_some() {
         needs(10, || format!("`channels` (Redis database {})", database.number))
+    } else if database.fill_guard.is_some() {
+        needs(10, || format!("`fill_guard` (Redis database {})", database.number))
     } else if is_cache_database(database.namespace.as_str()) {
         needs(10, || format!("the namespace {} (Redis database {})", database.namespace, database.number))
     } else {

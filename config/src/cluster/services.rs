@@ -11,7 +11,7 @@ use crate::access::{JwtToken, jwt_rules};
 use crate::acme::{AcmeSpec, acme_rules, ca_rules, dns_rules};
 use crate::cluster_keys::LEVELS;
 use crate::declaration::{FromRow, nested_list};
-use crate::namespace::Mode;
+use crate::namespace::{Mode, Retention};
 use crate::problem::Problem;
 use crate::redis_keys::RedisDatabaseSpec;
 use crate::strict::ParsedSource;
@@ -56,12 +56,16 @@ impl ServiceSettings {
                 Some(namespace) => Some(namespace.mode),
                 None => is_cache_database(name.as_str()).then_some(Mode::Eventual),
             };
+            let is_evictable = |name: &Namespace| spec.namespace(name).is_none_or(|namespace| namespace.keeping == Retention::Evictable);
             let broken = match (mode_of(&database.namespace), database.strong_keys.as_ref().map(|(name, _)| mode_of(name))) {
                 (None, _) => ("namespace", "there is no such namespace: declare it in a [[namespace]] table"),
                 (Some(Mode::Strong), Some(_)) => ("strong_keys", "all keys of this database are strong already: remove this setting"),
                 (_, Some(None | Some(Mode::Eventual))) => ("strong_namespace", "must be a namespace with mode \"strong\""),
                 _ if database.channels.as_ref().is_some_and(|name| mode_of(name).is_none()) => {
                     ("channels", "there is no such namespace: name the namespace of the database whose channels it shares")
+                }
+                _ if database.fill_guard.is_some() && !is_evictable(&database.namespace) => {
+                    ("fill_guard", "it drops writes, so the database's namespace must be evictable")
                 }
                 _ => continue,
             };

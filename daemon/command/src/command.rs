@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
+use crate::cache_aside::{CachePut, FillOutcome, FillRelease, FillRequest, InvalidateCommand, InvalidationReceipt};
 use crate::lock::{LockAcquire, LockHeld, LockRead, LockRelease, LockRenew, LockState};
 use crate::refusal::Refusal;
 use crate::saga::{SagaBegin, SagaList, SagaLookup, SagaPage, SagaResponse};
@@ -146,7 +147,7 @@ pub struct Object {
     pub content_type: Option<Arc<str>>,
     /// The version of the write, which is the `ETag`. For a strong key, its [`revision_version`].
     pub version: Version,
-    /// When it expires, or `None` if it does not.
+    /// When its TTL ends, or `None` if it has none. A value with a stale window is still served after that.
     pub expires_at: Option<WallMicros>,
 }
 
@@ -498,6 +499,30 @@ pub trait Backend: Send + Sync + 'static {
     fn watch(&self, command: WatchCommand) -> BoxFuture<'_, Result<Watching, Refusal>> {
         let _ = command;
         Box::pin(async { Err(Refusal::NotBuilt { what: "a watch".into(), instead: "poll by listing the keys".into() }) })
+    }
+
+    /// Gets a key's fill token, or waits for the client that has it. Dropping the future ends the wait.
+    #[doc(hidden)]
+    fn request_fill(&self, _: FillRequest) -> BoxFuture<'_, Result<FillOutcome, Refusal>> {
+        Box::pin(async { Ok(FillOutcome::Neither) })
+    }
+
+    /// Executes a put with cache options. `None` if it has a token that is no longer valid, and nothing was stored.
+    #[doc(hidden)]
+    fn put_cached(&self, put: CachePut) -> BoxFuture<'_, Result<Option<Written>, Refusal>> {
+        Box::pin(async move { if put.token.is_some() { Ok(None) } else { self.write(put.without_options()).await.map(Some) } })
+    }
+
+    /// Ends a fill without a value.
+    #[doc(hidden)]
+    fn release_fill(&self, _: FillRelease) -> BoxFuture<'_, Result<(), Refusal>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    /// Invalidates values by tag or prefix.
+    #[doc(hidden)]
+    fn invalidate(&self, _: InvalidateCommand) -> BoxFuture<'_, Result<InvalidationReceipt, Refusal>> {
+        Box::pin(async { Err(Refusal::NotBuilt { what: "an invalidation".into(), instead: "list the keys and delete them".into() }) })
     }
 
     /// Merges two of this backend's session tokens into one that covers both, for example those of a batch's lines. An invalid token is

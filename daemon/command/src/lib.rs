@@ -17,6 +17,7 @@
 //! [`Refusal::OutcomeUnknown`] guarantees that nothing was applied.
 
 pub mod admin;
+mod cache_aside;
 pub mod caches;
 mod command;
 mod lock;
@@ -48,9 +49,13 @@ pub use watch::{
     ChangeKind, QueueOutcome, WatchBounds, WatchCommand, WatchEvent, WatchNotification, WatchReceiver, WatchSender, Watching, watch_queue,
 };
 
-/// Plumbing between the node and the Redis listener. It is unsupported, and may change in any release.
+/// Plumbing between the node and the listeners. It is unsupported, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::cache_aside::{
+        CachePut, FillOutcome, FillRelease, FillRequest, FillToken, InvalidFillToken, InvalidateCommand, InvalidationReceipt, MissTime,
+        RegionConfirmation,
+    };
     pub use crate::redis::channels::SubscriptionChanges;
     pub use crate::redis::memory::{MEMORY_POLL, MemoryBudget, MemoryCharge, UNCHARGED_BYTES};
     pub use crate::redis::refused::{RefusedCommand, RefusedCommands};

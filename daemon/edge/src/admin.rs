@@ -8,6 +8,7 @@ pub(crate) mod audit;
 mod backup;
 pub(crate) mod certificates;
 pub(crate) mod enrollment;
+mod invalidation;
 pub(crate) mod lifecycle;
 mod monitor;
 mod purging;
@@ -94,6 +95,7 @@ struct AdminInner {
     survey: SurveyRoutes,
     audit: OnceLock<Arc<dyn AuditLog>>,
     certificates: OnceLock<Arc<dyn CertificateOperator>>,
+    backend: OnceLock<Arc<dyn isochrone_command::Backend>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -261,6 +263,7 @@ impl Admin {
             survey: SurveyRoutes::default(),
             audit: OnceLock::new(),
             certificates: OnceLock::new(),
+            backend: OnceLock::new(),
         }))
     }
 
@@ -433,7 +436,7 @@ impl Admin {
                 json(&sites.warm(&self.document(parts, body).await?.bytes).await?)
             }
             AdminTarget::Backup => self.backup(parts, body, audit).await,
-            AdminTarget::Purge => self.purge(parts, body, audit.actor()).await,
+            AdminTarget::Purge => self.purge(parts, body, audit).await,
             _ => Err(ApiProblem::method_not_allowed("GET, HEAD")),
         }
     }

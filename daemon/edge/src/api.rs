@@ -4,9 +4,11 @@ mod backend_call;
 mod batch;
 mod coding;
 mod datum;
+mod fill;
 mod fingerprint;
 mod folder;
 mod hit;
+mod invalidate;
 mod list;
 mod lock;
 mod read;
@@ -20,6 +22,7 @@ mod write;
 
 pub(crate) use backend_call::BackendCall;
 pub(crate) use hit::MemoryHit;
+pub(crate) use invalidate::InvalidationTargets;
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -239,6 +242,7 @@ impl Api {
             (RouteId::Typed(kind), method) if method.is_safe() => self.read_typed(kind, request).await,
             (RouteId::Typed(kind), _) => self.write_typed(kind, request, body).await,
             (RouteId::Batch, _) => self.batch(request, body),
+            (RouteId::Invalidate, _) => Box::pin(self.invalidate(request)).await,
             (RouteId::Locks, _) => {
                 let seen = request.session.clone();
                 self.lock(request, body).await.map(|response| self.merge_session(seen.as_ref(), response))

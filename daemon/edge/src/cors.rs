@@ -14,12 +14,13 @@ use crate::body::ResponseBody;
 
 /// The request headers that pages may set, in addition to those that a preflight lists.
 const ALLOWED_HEADERS: &str = "authorization, cache-control, content-encoding, content-type, idempotency-key, if-match, if-none-match, if-range, \
-    isochrone-consistency, isochrone-fence, isochrone-session, last-event-id, range";
+    isochrone-consistency, isochrone-fence, isochrone-fill, isochrone-session, last-event-id, range, surrogate-key";
 
 /// The response headers that pages may read, in addition to the safelisted ones.
 const EXPOSED: HeaderValue = HeaderValue::from_static(
     "accept-ranges, age, allow, cache-status, content-encoding, content-range, date, etag, idempotent-replayed, isochrone-age-ms, \
-     isochrone-consistency, isochrone-fence, isochrone-path, isochrone-region, isochrone-session, link, location, retry-after, www-authenticate",
+     isochrone-consistency, isochrone-fence, isochrone-fill, isochrone-path, isochrone-region, isochrone-session, isochrone-stale, link, \
+     location, retry-after, www-authenticate",
 );
 
 /// How long a browser may cache a preflight, in seconds. This is Chromium's maximum.

@@ -21,6 +21,8 @@ pub(crate) const ISOCHRONE_AGE_MS: HeaderName = HeaderName::from_static("isochro
 pub(crate) const ISOCHRONE_SESSION: HeaderName = HeaderName::from_static("isochrone-session");
 pub(crate) const ISOCHRONE_PATH: HeaderName = HeaderName::from_static("isochrone-path");
 pub(crate) const ISOCHRONE_FENCE: HeaderName = HeaderName::from_static("isochrone-fence");
+pub(crate) const ISOCHRONE_FILL: HeaderName = HeaderName::from_static("isochrone-fill");
+pub(crate) const ISOCHRONE_STALE: HeaderName = HeaderName::from_static("isochrone-stale");
 pub(crate) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Marks a response as the replay of the response to an earlier request, as in Stripe's API.
 pub(crate) const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
@@ -279,28 +281,29 @@ pub(crate) fn requested_ttl(headers: &HeaderMap, query: Option<&str>) -> Result<
             ))
         });
     }
-    for field in headers.get_all(CACHE_CONTROL) {
-        for directive in field.as_bytes().split(|&b| b == b',').map(<[u8]>::trim_ascii) {
-            if let Some(age) = max_age(directive) {
-                return age
-                    .map(|age| Some(age).filter(|age| !age.is_zero()))
-                    .ok_or_else(|| ApiProblem::malformed("`Cache-Control: max-age` must be a number of seconds"));
-            }
-        }
-    }
-    Ok(None)
+    Ok(directive_seconds(headers, "max-age")?.filter(|age| !age.is_zero()))
 }
 
-/// Parses `max-age`. `None` for another directive, and `Some(None)` for an invalid value.
-fn max_age(directive: &[u8]) -> Option<Option<Duration>> {
-    let text = std::str::from_utf8(directive).ok()?;
-    let (name, value) = text.split_once('=').unwrap_or((text, ""));
-    if !name.trim().eq_ignore_ascii_case("max-age") {
-        return None;
+/// The `stale-while-revalidate` of a write (RFC 5861 section 3), or zero.
+pub(crate) fn stale_window(headers: &HeaderMap) -> Result<Duration, ApiProblem> {
+    Ok(directive_seconds(headers, "stale-while-revalidate")?.unwrap_or_default())
+}
+
+/// The value of the first `Cache-Control` directive with this name.
+fn directive_seconds(headers: &HeaderMap, wanted: &str) -> Result<Option<Duration>, ApiProblem> {
+    for directive in headers.get_all(CACHE_CONTROL).iter().flat_map(|field| field.as_bytes().split(|&b| b == b',')) {
+        let Ok(text) = std::str::from_utf8(directive) else { continue };
+        let (name, value) = text.split_once('=').unwrap_or((text, ""));
+        if !name.trim().eq_ignore_ascii_case(wanted) {
+            continue;
+        }
+        let digits = value.trim().trim_matches('"');
+        if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
+            return Err(ApiProblem::malformed(format!("`Cache-Control: {wanted}` must be a number of seconds")));
+        }
+        return Ok(Some(Duration::from_secs(digits.parse().unwrap_or(u64::MAX))));
     }
-    let digits = value.trim().trim_matches('"');
-    let is_number = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
-    Some(is_number.then(|| Duration::from_secs(digits.parse().unwrap_or(u64::MAX))))
+    Ok(None)
 }
 
 /// Parses a duration such as `1500ms`, `60s` or `1h30m`.

@@ -9,7 +9,7 @@ use isochrone_http::limits::EdgeLimits;
 
 use crate::api::SAGA_PAGE;
 use crate::problem::Kind;
-use crate::route::{ApiRoute, RouteId, RouteOperation, RouteTail};
+use crate::route::{ApiRoute, NDJSON, OCTETS, RouteId, RouteOperation, RouteTail};
 
 /// Error statuses that any request under `/v1` may get.
 const COMMON: [u16; 10] = [400, 401, 403, 405, 408, 429, 431, 500, 501, 503];
@@ -73,7 +73,13 @@ fn describe(route: &ApiRoute, operation: &RouteOperation, limits: &EdgeLimits) -
         "responses": responses(route, operation),
     });
     if !operation.request_type.is_empty() {
-        described["requestBody"] = json!({ "required": true, "content": { operation.request_type: media(operation.request_schema) } });
+        let is_required = operation.id != "unlockState";
+        let mut types = content(operation.request_type, operation.request_schema);
+        // One generator rejects NDJSON as the type of a request.
+        if let Some(lines) = types.as_object_mut().and_then(|types| types.remove(NDJSON)) {
+            types[OCTETS] = lines;
+        }
+        described["requestBody"] = json!({ "required": is_required, "content": types });
     }
     if route.is_open() {
         described["security"] = json!([]);
@@ -87,13 +93,13 @@ fn responses(route: &ApiRoute, operation: &RouteOperation) -> Value {
         let reason = http::StatusCode::from_u16(*status).ok().and_then(|status| status.canonical_reason()).unwrap_or("");
         let mut response = json!({ "description": reason });
         if !kind.is_empty() {
-            response["content"] = json!({ *kind: media(operation.response_schema) });
+            response["content"] = content(kind, operation.response_schema);
         }
         // A batch's results are streamed long after its headers, which therefore carry no receipt.
-        if !route.is_open() && !matches!(route.id, RouteId::Batch | RouteId::Terraform) {
+        if !route.is_open() && !matches!(route.id, RouteId::Batch | RouteId::Invalidate | RouteId::Terraform) {
             let receipt = ["Isochrone-Consistency", "Isochrone-Region", "Isochrone-Age-Ms", "Isochrone-Session", "Isochrone-Path"];
-            response["headers"] =
-                receipt.iter().map(|name| ((*name).to_owned(), json!({ "$ref": format!("#/components/headers/{name}") }))).collect();
+            let of_value: &[&str] = if operation.id == "getKey" { &["Isochrone-Fill", "Isochrone-Stale"] } else { &[] };
+            response["headers"] = header_references(receipt.iter().chain(of_value));
         }
         all.insert(status.to_string(), response);
     }
@@ -101,7 +107,14 @@ fn responses(route: &ApiRoute, operation: &RouteOperation) -> Value {
     for status in operation.problems.iter().chain(common) {
         all.insert(status.to_string(), problem_response(*status));
     }
+    if operation.id == "getKey" {
+        all["404"]["headers"] = header_references(["Isochrone-Fill"].iter());
+    }
     Value::Object(all)
+}
+
+fn header_references<'a>(names: impl Iterator<Item = &'a &'a str>) -> Value {
+    names.map(|name| ((*name).to_owned(), json!({ "$ref": format!("#/components/headers/{name}") }))).collect()
 }
 
 fn problem_response(status: u16) -> Value {
@@ -113,8 +126,17 @@ fn problem_response(status: u16) -> Value {
     })
 }
 
-fn media(schema: &str) -> Value {
-    if schema.is_empty() { json!({}) } else { json!({ "schema": { "$ref": format!("#/components/schemas/{schema}") } }) }
+/// Describes a body. Generators handle only JSON, text and bytes, so a stream of JSON lines is bytes to them.
+fn content(media_type: &str, schema: &str) -> Value {
+    let reference = json!({ "$ref": format!("#/components/schemas/{schema}") });
+    let bytes = json!({ "type": "string", "format": "binary" });
+    match media_type {
+        OCTETS => json!({ OCTETS: { "schema": bytes } }),
+        NDJSON => json!({ NDJSON: { "schema": bytes, "x-itemSchema": reference }, OCTETS: { "schema": bytes } }),
+        "text/plain" => json!({ media_type: { "schema": { "type": "string" } } }),
+        _ if schema.is_empty() => json!({ media_type: { "schema": { "type": "object", "additionalProperties": true } } }),
+        _ => json!({ media_type: { "schema": reference } }),
+    }
 }
 
 fn schemas() -> Value {
@@ -131,9 +153,9 @@ fn parameter_schema(name: &str, (page_default, page_max): (usize, usize)) -> Val
     match name {
         "limit" => json!({ "type": "integer", "minimum": 1, "maximum": page_max, "default": page_default }),
         "consistency" | "Isochrone-Consistency" => json!({ "type": "string", "enum": ["local", "quorum", "strong"] }),
-        "allow_cut_off" | "counters" | "values" => json!({ "type": "boolean" }),
+        "all" | "allow_cut_off" | "counters" | "values" => json!({ "type": "boolean" }),
         "for" => json!({ "type": "string", "enum": ["update"] }),
-        "ttl" => json!({ "type": "string", "pattern": "^([0-9]+(ms|s|m|h|d))+$" }),
+        "fill" | "ttl" | "wait" => json!({ "type": "string", "pattern": "^([0-9]+(ms|s|m|h|d))+$" }),
         "Idempotency-Key" => json!({ "type": "string", "pattern": "^[!-~]+$", "maxLength": IdempotencyKey::CHARS_MAX }),
         "Isochrone-Fence" => json!({ "type": "string", "pattern": "^.+=[0-9]+$" }),
         "lease" => json!({ "type": "string", "minLength": 1 }),
@@ -151,7 +173,18 @@ fn parameter_description(name: &str) -> &'static str {
         }
         "for" => "`update` announces a write of this key, which makes that write cheaper. Strong namespaces only.",
         "ttl" => "The time to live: a number and a unit, such as `60s`.",
-        "prefix" => "Return only keys with this prefix.",
+        "fill" => {
+            "If the key is missing or stale, ask for its fill token, which is valid for this long, such as `10s`. One client in each \
+             region gets it in `Isochrone-Fill`. The others wait for its value, or get the stale one."
+        }
+        "wait" => "How long to wait, such as `2s`: in a read for another client's fill, and in an invalidation for all regions.",
+        "tag" => "Invalidate the values that have one of these tags. Separate them by commas or spaces.",
+        "all" => "If `true`, invalidate every value.",
+        "Isochrone-Fill" => {
+            "The token from a read with `fill`. A PUT with it loses to every change after that read. A DELETE only gives the token back."
+        }
+        "Surrogate-Key" => "The value's tags, separated by spaces or commas. Evictable namespaces only.",
+        "prefix" => "Only the keys with this prefix.",
         "after" => "Return only entries after this one.",
         "limit" => "The maximum number of entries per page.",
         "from" => "Resume after the event with this `id`. Works on any daemon. `Last-Event-ID` takes precedence.",
@@ -165,7 +198,9 @@ fn parameter_description(name: &str) -> &'static str {
         "Isochrone-Fence" => "A fencing token, as `{lock}={token}` with the lock's name percent-encoded. Strong namespaces only.",
         "ID" => "The `ID` with which the state was locked.",
         "lease" => "The lease that was returned when the lock was acquired.",
-        "Cache-Control" => "`max-age` sets the TTL if the query has no `ttl`.",
+        "Cache-Control" => {
+            "`max-age` sets the TTL if the query has no `ttl`. With `stale-while-revalidate`, a value is served as stale for that many more seconds."
+        }
         "Isochrone-Session" => {
             "The session token from the latest response. The response will be at least as new as everything that the session has seen."
         }
@@ -184,6 +219,8 @@ fn headers() -> Value {
         "Isochrone-Region": { "description": "The region that served the request.", "schema": { "type": "string" } },
         "Isochrone-Age-Ms": { "description": "An upper bound on staleness in milliseconds, if one is known.", "schema": { "type": "integer", "minimum": 0 } },
         "Isochrone-Session": { "description": "A token for everything that this session has seen. Send it with the next request, to any daemon.", "schema": { "type": "string", "maxLength": 1024 } },
+        "Isochrone-Fill": { "description": "The fill token. Send it with the PUT of the key's new value.", "schema": { "type": "string" } },
+        "Isochrone-Stale": { "description": "Present if the value's TTL has passed.", "schema": { "type": "boolean" } },
         "Isochrone-Path": { "description": "How a strong operation was executed, and what it cost. For diagnosis, not for parsing.", "schema": { "type": "string" } },
     })
 }

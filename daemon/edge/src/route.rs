@@ -14,6 +14,7 @@ pub(crate) enum RouteId {
     Typed(KeyKind),
     List(KeyKind),
     Batch,
+    Invalidate,
     Locks,
     Txn,
     Terraform,
@@ -71,12 +72,13 @@ pub(crate) struct ApiRoute {
     pub(crate) operations: &'static [RouteOperation],
 }
 
-const NDJSON: &str = "application/x-ndjson";
-const ANY: &str = "*/*";
+pub(crate) const NDJSON: &str = "application/x-ndjson";
+/// A value has whatever type it was written with. Generators cannot make a client for `*/*`, so the document names the default.
+pub(crate) const OCTETS: &str = "application/octet-stream";
 const JSON: &str = "application/json";
 const READ_HEADERS: &[&str] = &["Isochrone-Consistency", "Isochrone-Session", "If-Match", "If-None-Match", "Range", "If-Range"];
-const WRITE_HEADERS: &[&str] =
-    &["Isochrone-Consistency", "Isochrone-Session", "Idempotency-Key", "If-Match", "If-None-Match", "Isochrone-Fence"];
+const DELETE_HEADERS: &[&str] =
+    &["Isochrone-Consistency", "Isochrone-Session", "Idempotency-Key", "If-Match", "If-None-Match", "Isochrone-Fence", "Isochrone-Fill"];
 const BOTH_HEADERS: &[&str] = &["Isochrone-Consistency", "Isochrone-Session"];
 
 const fn operation(method: &'static str, id: &'static str, summary: &'static str) -> RouteOperation {
@@ -154,17 +156,26 @@ const COUNTER: &[RouteOperation] = &[
     change("POST", "addToCounter", "Add to a counter and return its value", "CounterAdd", "Counter"),
 ];
 const SET: &[RouteOperation] = &[
-    read("getSet", "Get a set's members in byte order", "Set"),
-    change("POST", "updateSet", "Add members to a set, and remove observed members", "SetUpdate", "Set"),
+    read("getSet", "Get a set's members in byte order", "SetValue"),
+    change("POST", "updateSet", "Add members to a set, and remove observed members", "SetUpdate", "SetValue"),
 ];
 const MAP: &[RouteOperation] = &[
-    RouteOperation { query: &["consistency", "counters"], ..read("getMap", "Get a map's fields", "Map") },
-    change("POST", "updateMap", "Set, remove or increment fields of a map", "MapUpdate", "Map"),
+    RouteOperation { query: &["consistency", "counters"], ..read("getMap", "Get a map's fields", "MapValue") },
+    change("POST", "updateMap", "Set, remove or increment fields of a map", "MapUpdate", "MapValue"),
 ];
 const REGISTER: &[RouteOperation] = &[
     read("getRegister", "Get a register's values, of which there are several after concurrent writes", "Register"),
     change("PUT", "putRegister", "Write a register, replacing the values that the context covers", "RegisterPut", "Register"),
 ];
+
+const INVALIDATE: &[RouteOperation] = &[RouteOperation {
+    query: &["tag", "prefix", "all", "wait"],
+    headers: &["Isochrone-Session"],
+    responses: &[(200, JSON)],
+    response_schema: "InvalidationReceipt",
+    problems: &[404, 409, 504, 507],
+    ..operation("POST", "invalidate", "Invalidate the values with a tag or a key prefix in all regions")
+}];
 
 const LOCK: &[RouteOperation] = &[
     RouteOperation {
@@ -290,9 +301,9 @@ pub(crate) static ROUTES: &[ApiRoute] = &[
         tail: RouteTail::Key,
         operations: &[
             RouteOperation {
-                query: &["consistency", "for"],
+                query: &["consistency", "for", "fill", "wait"],
                 headers: READ_HEADERS,
-                responses: &[(200, ANY), (206, ANY), (304, "")],
+                responses: &[(200, OCTETS), (206, OCTETS), (304, "")],
                 problems: &[404, 409, 412, 416],
                 ..operation("GET", "getKey", "Get a key's value")
             },
@@ -312,18 +323,20 @@ pub(crate) static ROUTES: &[ApiRoute] = &[
                     "If-Match",
                     "If-None-Match",
                     "Isochrone-Fence",
+                    "Isochrone-Fill",
+                    "Surrogate-Key",
                     "Cache-Control",
                     "Content-Type",
                     "Content-Encoding",
                 ],
-                request_type: ANY,
+                request_type: OCTETS,
                 responses: &[(201, ""), (204, "")],
                 problems: &[404, 409, 412, 413, 415, 422, 504, 507],
                 ..operation("PUT", "putKey", "Set a key's value")
             },
             RouteOperation {
                 query: &["consistency"],
-                headers: WRITE_HEADERS,
+                headers: DELETE_HEADERS,
                 responses: &[(204, "")],
                 problems: &[404, 409, 412, 422, 504],
                 ..operation("DELETE", "deleteKey", "Delete a key; returns 204 also when it is absent")
@@ -340,10 +353,19 @@ pub(crate) static ROUTES: &[ApiRoute] = &[
             query: &["consistency"],
             headers: BOTH_HEADERS,
             request_type: NDJSON,
+            request_schema: "BatchLine",
             responses: &[(200, NDJSON)],
+            response_schema: "BatchResult",
             problems: &[413, 415],
             ..operation("POST", "batch", "Run many gets, puts, deletes and updates, with one JSON object per line and results in order")
         }],
+    },
+    ApiRoute {
+        id: RouteId::Invalidate,
+        label: "invalidate",
+        prefix: "/v1/invalidate/",
+        tail: RouteTail::Namespace,
+        operations: INVALIDATE,
     },
     typed(KeyKind::Counter, "counters", "/v1/counters/", COUNTER),
     listing(KeyKind::Counter, "counters_list", "/v1/counters/", LIST_COUNTERS),

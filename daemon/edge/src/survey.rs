@@ -132,7 +132,7 @@ fn uncached(document: &Value) -> Response<ResponseBody> {
 
 /// The JSON schema of a [`RegionList`].
 pub(crate) fn regions_schema() -> Value {
-    let state = json!({ "enum": ["serving", "unknown", "unreachable", "cut_off", "draining", "not_ready"] });
+    let state = json!({ "type": "string", "enum": ["serving", "unknown", "unreachable", "cut_off", "draining", "not_ready"] });
     let (text, number) = (json!({ "type": "string" }), json!({ "type": ["number", "null"] }));
     let list = |properties: Value| json!({ "type": "array", "items": { "type": "object", "properties": properties } });
     let daemons = list(json!({ "url": { "type": ["string", "null"] }, "state": state, "requests_per_second": number }));

@@ -17,5 +17,6 @@ pub mod limits;
 pub mod protocol;
 pub mod sendfile;
 pub mod system_clock;
+pub mod tag_headers;
 pub mod transport;
 pub mod unread_body;

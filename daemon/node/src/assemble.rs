@@ -20,6 +20,7 @@ use tokio::sync::watch;
 
 use crate::backup::BackupService;
 use crate::backup::BackupState;
+use crate::cache_aside::{FillService, FillTokens, FillWaiters, Invalidator, SpreadState};
 use crate::cluster::clock::SteadyClock;
 use crate::cluster::home_state::HomeState;
 use crate::cluster::identity::StoredIdentity;
@@ -27,6 +28,7 @@ use crate::cluster::local::LocalNode;
 use crate::cluster::lookups::NamespaceLookups;
 use crate::cluster::relay::RelayState;
 use crate::cluster::sessions::SessionTokens;
+use crate::cluster::stable_holds::StableHolds;
 use crate::cluster::stamp::WriteStamps;
 use crate::cluster::traffic::RegionTraffic;
 use crate::cluster::view::{ClusterView, parse_file};
@@ -130,7 +132,8 @@ pub(crate) fn assemble(
         heard_from_lease_holders: AtomicU64::new(0), expired_leases: Mutex::default(),
         stable_through: AtomicU64::new(0), highest_stable: AtomicU64::new(store.collected_through().0), settled: AtomicU64::new(0),
         promised: AtomicU64::new(stored.last.0), delivered: AtomicU64::new(stored.promised.0),
-        verified_through: AtomicU64::new(u64::MAX), pulls: Mutex::default(), heard: watch::Sender::new(()), requested: Mutex::default());
+        verified_through: AtomicU64::new(u64::MAX), pulls: Mutex::default(), holds: StableHolds::default(), heard: watch::Sender::new(()),
+        requested: Mutex::default());
     let sessions = part!(SessionTokens uses local, watermarks);
     let announcements = Arc::new(Announcements::new());
     let operations = part!(OperationLog uses local, watermarks, announcements, store; owns delivery: Mutex::new(delivery),
@@ -156,6 +159,9 @@ pub(crate) fn assemble(
         backups: BackupState::default());
     let redis = part!(RedisPath uses local, watermarks, operations, reads, writes, strong_path, formats, watching, store;
         owns state: RedisState::new(local.environment.seed ^ stored.incarnation.0.rotate_left(40), &store, local.view.load_full()));
+    let fills = part!(FillService uses local, watermarks, sessions, reads, writes; owns tokens: FillTokens::default(),
+        waiters: FillWaiters::default());
+    let invalidator = part!(Invalidator uses local, watermarks, writes, watching, fills, store; owns spread: SpreadState::new(&watermarks));
     let upkeep = part!(StoreUpkeep uses local, watermarks, operations, reads, writes, anti_entropy, watching, redis, store);
     let activation = part!(FileActivation uses local; owns origins, active: watch::Sender::new(None));
     let membership = part!(ClusterMembership uses local, watermarks, operations, strong_path, watching, redis, activation, eraser, store;
@@ -163,6 +169,6 @@ pub(crate) fn assemble(
     let operator = part!(AdminService uses local, watermarks, operations, strong_path, activation, eraser, store; owns
         is_new: AtomicBool::new(!local.is_member()), survey: SurveyState::default(), validating: Arc::default());
     part!(NodeComponents uses local, sessions, operations, states, reads, writes, anti_entropy, receiver, slot_fetcher, strong_path,
-        saga_driver, strong_upkeep, watching, redis, upkeep, backup, membership, operator, watermark_exchange, store; owns
+        saga_driver, strong_upkeep, watching, redis, fills, invalidator, upkeep, backup, membership, operator, watermark_exchange, store; owns
         certificate_handler: std::sync::OnceLock::new())
 }

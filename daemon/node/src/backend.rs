@@ -5,7 +5,10 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 
 use futures_util::future::BoxFuture;
-use isochrone_command::internal::{KeyCounts, KeyListener, KeyStatistics, LockPatterns, MemoryBudget, RefusedCommands};
+use isochrone_command::internal::{
+    CachePut, FillOutcome, FillRelease, FillRequest, InvalidateCommand, InvalidationReceipt, KeyCounts, KeyListener, KeyStatistics,
+    LockPatterns, MemoryBudget, MissTime, RefusedCommands,
+};
 use isochrone_command::{
     Backend, FastRead, Level, ListCommand, ListPage, LockAcquire, LockHeld, LockRead, LockRelease, LockRenew, LockState, NamespaceView,
     ReadCommand, Receipt, Refusal, SagaBegin, SagaList, SagaLookup, SagaPage, SagaResponse, Served, TransactionCommand, TransactionDone,
@@ -97,6 +100,28 @@ impl Backend for Node {
 
     fn watch(&self, command: WatchCommand) -> BoxFuture<'_, Result<Watching, Refusal>> {
         Box::pin(self.components.route_watch(command))
+    }
+
+    fn request_fill(&self, request: FillRequest) -> BoxFuture<'_, Result<FillOutcome, Refusal>> {
+        Box::pin(self.components.fills.request(request))
+    }
+
+    fn put_cached(&self, put: CachePut) -> BoxFuture<'_, Result<Option<Written>, Refusal>> {
+        if put.token.is_none() && !self.components.local.has_format(crate::cluster::format::CACHE_ASIDE) {
+            return Box::pin(async move { self.write(put.without_options()).await.map(Some) });
+        }
+        Box::pin(self.components.fills.put(put))
+    }
+
+    fn release_fill(&self, release: FillRelease) -> BoxFuture<'_, Result<(), Refusal>> {
+        Box::pin(async move {
+            self.components.fills.release(release).await;
+            Ok(())
+        })
+    }
+
+    fn invalidate(&self, command: InvalidateCommand) -> BoxFuture<'_, Result<InvalidationReceipt, Refusal>> {
+        Box::pin(self.components.invalidator.invalidate(command))
     }
 
     fn join_sessions(&self, held: &Arc<str>, newer: &Arc<str>) -> Arc<str> {
@@ -233,6 +258,10 @@ impl isochrone_command::RedisBackend for Node {
 
     fn now_ms(&self) -> i64 {
         self.components.redis.now_ms()
+    }
+
+    fn miss_time(&self) -> Option<MissTime> {
+        self.components.local.has_format(crate::cluster::format::CACHE_ASIDE).then(|| self.components.fills.watermarks.miss_time())
     }
 
     fn lock_patterns(&self) -> Vec<LockPatterns> {

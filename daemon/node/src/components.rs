@@ -6,6 +6,7 @@ use isochrone_store::Store;
 use tokio::time::Instant;
 
 use crate::backup::BackupService;
+use crate::cache_aside::{FillService, Invalidator};
 use crate::cluster::local::LocalNode;
 use crate::cluster::sessions::SessionTokens;
 use crate::eventual::cluster_watermarks::WatermarkExchange;
@@ -43,6 +44,8 @@ pub(crate) struct NodeComponents {
     pub(crate) strong_upkeep: Arc<StrongUpkeep>,
     pub(crate) watching: Arc<WatchService>,
     pub(crate) redis: Arc<crate::redis::RedisPath>,
+    pub(crate) fills: Arc<FillService>,
+    pub(crate) invalidator: Arc<Invalidator>,
     pub(crate) upkeep: Arc<StoreUpkeep>,
     pub(crate) backup: Arc<BackupService>,
     pub(crate) membership: Arc<ClusterMembership>,

@@ -24,6 +24,7 @@ mod admin;
 mod assemble;
 mod backend;
 pub mod backup;
+mod cache_aside;
 mod caches;
 mod cluster;
 mod components;

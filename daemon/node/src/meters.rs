@@ -8,6 +8,7 @@ pub fn describe() {
     crate::eventual::repair::describe();
     super::strong::describe();
     super::watch::describe();
+    super::cache_aside::describe();
     describe_gauge!("isochrone_build_info", "Always 1, with the labels `version` and `commit`");
     describe_counter!(
         "isochrone_redis_messages_unordered_total",

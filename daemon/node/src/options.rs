@@ -383,6 +383,10 @@ pub enum Mutation {
     NoRelay,
     /// Q22: each acceptor sends its record to each read.
     RecordFromEach,
+    /// F1: a fill is ordered at the clock of its miss, as if all clocks agreed.
+    FillWithoutMargin,
+    /// F3: the stable time passes the miss of an open fill.
+    FillWithoutHold,
 }
 
 impl Mutation {

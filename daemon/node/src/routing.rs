@@ -131,7 +131,7 @@ impl RelayedCommand {
             | Self::WriteTyped(TypedWrite { deadline, .. })
             | Self::Transact(TransactionCommand { deadline, .. }) => (true, *deadline),
         };
-        RelayedRequest { service: wire::RELAY, namespaces, body: wire::encode(&self.into_wire()), may_write, deadline }
+        RelayedRequest { service: wire::RELAY, namespaces, daemon: None, body: wire::encode(&self.into_wire()), may_write, deadline }
     }
 }
 
@@ -168,7 +168,7 @@ impl NodeComponents {
         Err(Refusal::WrongMode { ns: second.clone(), asked, allowed_by: "stay_in_regions = false".into() })
     }
 
-    /// Serves [`wire::RELAY`] and [`wire::RELAY_REDIS`].
+    /// Serves [`wire::RELAY`], [`wire::RELAY_REDIS`] and [`wire::RELAY_FILL`].
     pub(crate) async fn serve_relayed(self: Arc<Self>, service: ServiceId, channel: Channel) -> Result<(), ExchangeError> {
         let (mut out, mut incoming) = channel.split();
         let receive = receive_pieces(&mut incoming, self.local.options.frame_bytes);
@@ -177,6 +177,8 @@ impl NodeComponents {
         let respond = async {
             if service == wire::RELAY_REDIS {
                 send_pieces(&mut out, &self.redis.serve_relayed(wire::read(&request)?).await).await?;
+            } else if service == wire::RELAY_FILL {
+                send_pieces(&mut out, &self.fills.serve_relayed(wire::read(&request)?).await).await?;
             } else {
                 self.respond_to_relayed(&request, &mut out).await?;
             }

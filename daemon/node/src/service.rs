@@ -124,6 +124,7 @@ impl Service for PeerRouter {
                 wire::REDIS => Box::pin(components.redis.serve(from, &body, deadline)).await,
                 wire::REVALIDATE => components.states.serve_revalidation(&body),
                 wire::EVICTABLE => Box::pin(components.anti_entropy.serve_cache(from, &body)).await,
+                wire::INVALIDATIONS => Box::pin(components.invalidator.serve(&body)).await,
                 wire::JOURNAL => components.strong_path.journal.serve(&body),
                 other => Err(ExchangeError::NoService(other)),
             };
@@ -154,7 +155,7 @@ impl Service for PeerRouter {
             Ok(components) if service == wire::SUBSCRIPTIONS => {
                 tokio::spawn(Arc::clone(&components.redis).receive_subscriptions(from.node, channel));
             }
-            Ok(components) if service == wire::RELAY || service == wire::RELAY_REDIS => {
+            Ok(components) if [wire::RELAY, wire::RELAY_REDIS, wire::RELAY_FILL].contains(&service) => {
                 tokio::spawn(components.serve_relayed(service, channel));
             }
             Ok(components) if service == wire::PIECES => {

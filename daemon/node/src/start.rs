@@ -322,6 +322,13 @@ impl Node {
     pub fn store(&self) -> &Store {
         &self.components.store
     }
+
+    /// The invalidated tags and prefixes that this daemon has not dropped yet.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn pending_invalidations(&self) -> usize {
+        self.components.local.flushes.invalidations.table().pending_count()
+    }
 }
 
 /// Restores each peer's replication cursor, so that writes acknowledged before the restart are not sent again. If the placement has changed
@@ -370,6 +377,10 @@ fn spawn_tasks(components: &Arc<NodeComponents>, admission: &Arc<PeerAdmission>,
     components.local.spawn(Arc::clone(&components.anti_entropy).recover_cache());
     components.local.spawn(Arc::clone(&components.states).restore_log_after_losses());
     components.local.spawn(Arc::clone(&components.states).audit_remote_strings());
+    components.local.spawn(Arc::clone(&components.fills).maintain_tokens());
+    components.local.spawn(Arc::clone(&components.invalidator).spread());
+    components.local.spawn(Arc::clone(&components.invalidator).sweep());
+    components.local.spawn(Arc::clone(&components.invalidator).collect());
     components.local.spawn(upkeep::sweep(Arc::clone(&components.upkeep)));
     components.local.spawn(upkeep::free_flushed_keys(Arc::clone(&components.upkeep)));
     components.local.spawn(Arc::clone(&components.operator.eraser).run());

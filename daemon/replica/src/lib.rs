@@ -31,6 +31,7 @@
 //! - **E12** The size limits of a typed key apply when a daemon accepts a write, never to a merge: [`TypedLimits`].
 //! - **C2** An eviction is a write that takes the whole key, including the edits that were made without having received it.
 //! - **R1, R2** A key that Redis commands modify is a [`RedisObject`]. What it removes is dropped once that is settled: [`SettledTime`].
+//! - **F1, F2, F5** A fill is ordered at its miss. Invalidations by tag and prefix are flush times for some keys.
 //!
 //! The clock does not use `uhlc`, because that crate reads wall time through a function pointer and this crate takes time as an argument.
 
@@ -45,6 +46,7 @@ mod double_write;
 mod eviction;
 mod frontier;
 mod horizon;
+mod invalidations;
 mod object;
 mod parts;
 mod record;
@@ -80,6 +82,10 @@ pub mod internal {
     pub use crate::eviction::{
         after_collected, cache_hash, evicted_through, eviction, evicts_edits, includes_write, lacks_base, plain_cache_hash, replaces,
         served_version,
+    };
+    pub use crate::invalidations::{InvalidatedAt, Invalidation, InvalidationChanges, InvalidationTable, InvalidationTarget, invalidated};
+    pub use crate::object::cached_value::{
+        CachedValue, FillOrder, TagHash, fresh_until, is_cached_value, last_change, replaces_through, stale_window_ms, tags_of,
     };
     pub use crate::object::changes::ObjectChanges;
     pub use crate::object::contents::{REMOTE_BYTES_MIN, lacks_bytes, oldest_write, remote_string, without_bytes, without_contents};

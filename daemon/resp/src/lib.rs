@@ -16,6 +16,7 @@ mod connection;
 mod connection_memory;
 mod databases;
 mod event_merger;
+mod fill_guard;
 mod info;
 mod introspection;
 mod invalidations;

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::blocking::BlockedCommand;
 use crate::catalog::{Property, Resolved, ServerVerb, report_if_missing, resolve};
 use crate::clients::ClientRecord;
+use crate::fill_guard::RecentMisses;
 use crate::key_feed::KeyFeed;
 use crate::meters::{CommandTally, count_disconnect};
 use crate::pop_attempt::{PendingAttempts, Receipt};
@@ -68,6 +69,7 @@ pub(crate) struct Client {
     pub(crate) transaction: Option<Transaction>,
     pub(crate) watched: Vec<(Arc<RedisDatabase>, Key, KeyVersion)>,
     pub(crate) watched_memory: MemoryCharge,
+    pub(crate) misses: RecentMisses,
     pub(crate) subscriber: Subscriber,
     pub(crate) tracking: Option<Tracking>,
     pub(crate) blocked: Option<BlockedCommand>,
@@ -123,6 +125,7 @@ impl Session {
             database: None,
             transaction: None,
             watched: Vec::new(),
+            misses: RecentMisses::default(),
             subscriber: Subscriber::default(),
             watched_memory: MemoryCharge::new(&service.memory),
             tracking: None,
@@ -278,8 +281,12 @@ impl Client {
         }
         if self.pipeline.commands.is_empty()
             && (command.may_write() || !self.tracks_reads())
+            && !self.misses.is_written_by(database, command, arguments)
             && let Some(result) = self.service.backend.try_run_with(database, command, arguments, self.notice_level())
         {
+            if database.fill_guard.is_some() {
+                self.misses.record(database, command, arguments, &result.reply, || self.service.backend.miss_time());
+            }
             let reply = self.apply_notices(database, result, false);
             self.deliver_small_messages(output);
             self.reply(&reply, output);

@@ -273,6 +273,9 @@ impl Client {
                 *position = feed.position();
             }
         }
+        if batch.database.fill_guard.is_some() {
+            return Box::pin(self.run_guarded(batch)).await;
+        }
         self.service.backend.run_some(batch).await
     }
 

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros, lock};
 use isochrone_replica::Record;
 
@@ -65,6 +66,9 @@ pub trait ReplicaStore {
         all_through: &dyn Fn(&Namespace) -> Hlc,
     ) -> Result<Page, ReadError>;
 
+    /// The values of the facts whose names start with `prefix`.
+    fn facts_with_prefix(&self, prefix: &str) -> Result<Vec<Bytes>, ReadError>;
+
     /// Whether the cache has had a key of the namespace since the store was opened.
     fn has_cached_any_key(&self, ns: &Namespace) -> bool;
 
@@ -119,6 +123,10 @@ impl ReplicaStore for Store {
     fn prepare_close(&self) -> u64 {
         self.shared.cache.is_closing.store(true, Ordering::Relaxed);
         self.shared.cache.usage().dirty_bytes
+    }
+
+    fn facts_with_prefix(&self, prefix: &str) -> Result<Vec<Bytes>, ReadError> {
+        self.scan_facts(prefix)
     }
 
     fn free_memory(&self) {

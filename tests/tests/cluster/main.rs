@@ -6,6 +6,7 @@ mod backup;
 mod bad_disks;
 mod bad_peers;
 mod bootstrap;
+mod cache_aside;
 mod copies;
 mod failures;
 mod http3;

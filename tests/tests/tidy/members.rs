@@ -41,7 +41,7 @@ pub(crate) const MEMBERS: &[Member] = &[
         path: "daemon/replica",
         package: "isochrone-replica",
         imports: &[],
-        crates: Some(&["base64", "bytes", "crdts", "itoa", "postcard", "serde", "smallvec", "thiserror", "xxhash-rust"]),
+        crates: Some(&["base64", "bytes", "crdts", "foldhash", "itoa", "postcard", "serde", "smallvec", "thiserror", "xxhash-rust"]),
         barred: &[],
     },
     Member {

@@ -12,6 +12,7 @@ const LADDER: &[&str] = &[
     "caches",
     "strong",
     "watch",
+    "cache_aside",
     "erasure",
     "backup",
     "upgrade",

@@ -29,10 +29,13 @@ pub(crate) struct PurgeArgs {
     /// Purge this URL with all its variants, for both http and https.
     #[arg(group = "what")]
     pub(crate) url: Option<String>,
-    /// Purge every response with this tag.
+    /// Purge values of this evictable namespace instead of the proxy's responses. Needs --tag, --prefix or --all.
+    #[arg(long, short, conflicts_with_all = ["url", "host", "soft", "dry_run"])]
+    pub(crate) namespace: Option<String>,
+    /// Purge every response or value with this tag.
     #[arg(long, group = "what")]
     pub(crate) tag: Option<String>,
-    /// Purge every URL whose host and path start with this prefix, such as shop.example/news/.
+    /// Purge every URL whose host and path start with this prefix, such as shop.example/news/. With --namespace: every key that does.
     #[arg(long, group = "what")]
     pub(crate) prefix: Option<String>,
     /// Purge every URL of this host.

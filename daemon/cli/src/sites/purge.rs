@@ -23,6 +23,9 @@ pub(crate) async fn purge(args: &PurgeArgs, format: OutputFormat) -> Result<(), 
         PurgeArgs { host: Some(host), .. } => ("host", host.as_str().into()),
         _ => ("all", Value::Bool(true)),
     };
+    if let Some(namespace) = &args.namespace {
+        return purge_namespace(args, &json!({ "namespace": namespace, what.0: what.1 }), format).await;
+    }
     let body = json!({ what.0: what.1, "soft": args.soft });
     if args.dry_run {
         return dry_run(args, body, format).await;
@@ -34,7 +37,7 @@ pub(crate) async fn purge(args: &PurgeArgs, format: OutputFormat) -> Result<(), 
         for text in lines.take(&chunk)? {
             last_line = serde_json::from_slice(&text).unwrap_or_default();
             if last_line["applied"] == true && format != OutputFormat::Json {
-                line(&format!("{:<16} applied after {:.1} ms", cell(&last_line["region"]), last_line["ms"].as_f64().unwrap_or_default()))?;
+                line(&applied_line(&last_line))?;
             }
         }
     }
@@ -48,6 +51,24 @@ pub(crate) async fn purge(args: &PurgeArgs, format: OutputFormat) -> Result<(), 
         CommandFailure::new(ExitReason::Partly, "no majority has the purge on disk", detail)
             .advise("Send the purge to a daemon in another region too.")
     })
+}
+
+async fn purge_namespace(args: &PurgeArgs, body: &Value, format: OutputFormat) -> Result<(), CommandFailure> {
+    let client = admin(&args.admin)?;
+    let response = client.send(&json_post(PATH, body)?).await?;
+    let receipt: Value = serde_json::from_slice(&response.bytes().await.map_err(|error| client.broke_off(&error))?).unwrap_or_default();
+    let applied = receipt["regions"].as_array().into_iter().flatten().filter(|region| region["applied"] == true);
+    let applied: String = applied.map(|region| applied_line(region) + "\n").collect();
+    show(format, &receipt, |receipt| applied + &receipt_text(receipt))?;
+    if receipt["settled"] == true {
+        return Ok(());
+    }
+    let detail = "they may keep serving the purged values until they reach a daemon that has the purge";
+    Err(CommandFailure::new(ExitReason::Partly, "some daemons have not confirmed the purge", detail))
+}
+
+fn applied_line(region: &Value) -> String {
+    format!("{:<16} applied after {:.1} ms", cell(&region["region"]), region["ms"].as_f64().unwrap_or_default())
 }
 
 /// The flag travels in the body, where older daemons refuse it as an unknown field.
@@ -90,12 +111,12 @@ fn receipt_text(receipt: &Value) -> String {
     };
     let unconfirmed: Vec<_> = regions.iter().filter(|one| one["applied"] != true).map(unconfirmed_line).collect();
     format!(
-        "{}{}purged in {} of {} regions, epoch {}\n",
+        "{}{}purged in {} of {} regions{}\n",
         unconfirmed.concat(),
         read_as_line(receipt),
         regions.len() - unconfirmed.len(),
         regions.len(),
-        receipt["epoch"]
+        receipt["epoch"].as_u64().map(|epoch| format!(", epoch {epoch}")).unwrap_or_default()
     )
 }
 

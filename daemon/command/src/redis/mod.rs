@@ -4,6 +4,7 @@ pub(crate) mod channels;
 pub(crate) mod memory;
 pub(crate) mod refused;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ pub use channels::{ChannelMessage, Channels, Mailbox, SubscriptionKind};
 use self::memory::MemoryBudget;
 use self::refused::RefusedCommands;
 use crate::Refusal;
+use crate::cache_aside::MissTime;
 
 /// What a database number stands for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,13 +33,15 @@ pub struct RedisDatabase {
     pub shared_channels: Option<Namespace>,
     /// A strong namespace for the keys that match one of these glob patterns.
     pub strong_keys: Option<(Namespace, Vec<Bytes>)>,
+    /// For this long after a connection has missed a key, its `SET` of that key is a fill (F6).
+    pub fill_guard: Option<Duration>,
 }
 
 impl RedisDatabase {
     /// A database with all keys in one namespace.
     #[must_use]
     pub const fn new(number: u32, namespace: Namespace) -> Self {
-        Self { number, namespace, shared_channels: None, strong_keys: None }
+        Self { number, namespace, shared_channels: None, strong_keys: None, fill_guard: None }
     }
 
     /// The namespace of its channels. A client needs rights only on [`Self::namespace`] to use them.
@@ -84,13 +88,25 @@ pub struct RedisBatch {
     /// The latest timestamp that the batch may write at. Its sender may have given up after that (R4).
     #[doc(hidden)]
     pub fence: Option<isochrone_ident::Hlc>,
+    /// The keys whose first write in the batch is a fill (F6).
+    #[doc(hidden)]
+    pub misses: BTreeMap<Key, MissTime>,
 }
 
 impl RedisBatch {
     /// Commands that are not a transaction.
     #[must_use]
     pub const fn new(database: Arc<RedisDatabase>, commands: Vec<Vec<Bytes>>, protocol: Protocol) -> Self {
-        Self { database, commands, is_transaction: false, watched: Vec::new(), protocol, notice_level: NoticeLevel::Messages, fence: None }
+        Self {
+            database,
+            commands,
+            is_transaction: false,
+            watched: Vec::new(),
+            protocol,
+            notice_level: NoticeLevel::Messages,
+            fence: None,
+            misses: BTreeMap::new(),
+        }
     }
 }
 
@@ -298,6 +314,12 @@ pub trait RedisBackend: Send + Sync + 'static {
     #[doc(hidden)]
     fn client_memory(&self) -> Arc<MemoryBudget> {
         Arc::default()
+    }
+
+    /// The time of a miss that is about to be reported to a client. `None` if the cluster cannot order fills yet.
+    #[doc(hidden)]
+    fn miss_time(&self) -> Option<MissTime> {
+        None
     }
 
     /// The daemon's time, in milliseconds since the Unix epoch.

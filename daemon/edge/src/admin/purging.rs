@@ -6,7 +6,8 @@ use http::{HeaderValue, Response, request};
 use isochrone_listener::auth::AuditActor;
 use serde_json::Value;
 
-use super::audit::actor_of;
+use super::audit::{PendingAudit, actor_of};
+use super::invalidation::names_namespace;
 use super::{Admin, AdminTarget, PURGE, json, progress_line};
 use crate::Refusal;
 use crate::body::ResponseBody;
@@ -21,16 +22,20 @@ impl Admin {
         &self,
         parts: &request::Parts,
         body: B,
-        actor: &str,
+        audit: &mut PendingAudit,
     ) -> Result<Response<ResponseBody>, ApiProblem> {
-        let (sites, purge) = (self.sites()?, self.document_within(&PURGE, parts, body).await?);
+        let purge = self.document_within(&PURGE, parts, body).await?;
+        if names_namespace(&purge.bytes) {
+            return self.purge_namespace(&purge.bytes, audit).await;
+        }
+        let sites = self.sites()?;
         if !sites.accepts_purges() {
             return Err(Refusal::NotReady {
                 detail: "it is starting, stopping, or not a cluster member; send the purge to another daemon".into(),
             }
             .into());
         }
-        let result = sites.purge_as(actor, &purge.bytes)?;
+        let result = sites.purge_as(audit.actor(), &purge.bytes)?;
         if parts.headers.get(ACCEPT) != Some(&LINES) {
             return json(&result.fold(Value::Null, |_, last| std::future::ready(last)).await);
         }

@@ -11,6 +11,8 @@
 //! Results are buffered up to a limit, at which such a client's batch ends. While no results arrive, for example because the replicas of
 //! many keys are unreachable, the number of concurrent lines grows.
 //!
+//! Gets have a much higher limit than writes, so that the keys of other regions cost a batch one round trip and not several.
+//!
 //! Lines for the same key run in order. Each one sees the effects of the earlier ones, even if different replicas serve them, because it
 //! carries their session token (E9).
 //!
@@ -26,6 +28,7 @@ mod time_budget;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt};
@@ -51,11 +54,12 @@ use super::{Api, RoutedRequest};
 use crate::body::ResponseBody;
 use crate::headers;
 use crate::problem::{ApiProblem, Kind};
+use crate::route::{NDJSON, OCTETS};
 use crate::upload::{self, RequestBody};
 
 /// The accepted content types. The last is the default of `curl -d`.
-const TYPES: [&str; 5] =
-    ["application/x-ndjson", "application/ndjson", "application/jsonl", "application/json", "application/x-www-form-urlencoded"];
+const TYPES: [&str; 6] =
+    [NDJSON, "application/ndjson", "application/jsonl", "application/json", OCTETS, "application/x-www-form-urlencoded"];
 
 /// The longest `Idempotency-Key` of a batch. It leaves space for a slash and a line number.
 const KEY_CHARS_MAX: usize = IdempotencyKey::CHARS_MAX - 12;
@@ -64,6 +68,8 @@ const KEY_CHARS_MAX: usize = IdempotencyKey::CHARS_MAX - 12;
 const GROW_AFTER: Duration = Duration::from_millis(100);
 /// One batch may use at most one eighth of the limit on requests in flight.
 const CONCURRENCY_SHARE: usize = 8;
+/// Its gets may use another quarter.
+const GETS_SHARE: usize = 4;
 
 impl Api {
     pub(super) fn batch<B: RequestBody>(&self, request: RoutedRequest, body: B) -> Result<Response<ResponseBody>, ApiProblem> {
@@ -103,6 +109,8 @@ impl Api {
             limits,
             in_flight: FuturesOrdered::new(),
             in_flight_bytes: 0,
+            in_flight_gets: 0,
+            unsent_bytes: Arc::default(),
             last_of_key: BTreeMap::new(),
             session: None,
             count: 0,
@@ -133,13 +141,16 @@ struct RunningBatch<B> {
     limits: EdgeLimits,
     in_flight: FuturesOrdered<BoxFuture<'static, FinishedLine>>,
     in_flight_bytes: usize,
+    in_flight_gets: usize,
+    /// The values of the results that wait for an earlier line.
+    unsent_bytes: Arc<AtomicUsize>,
     /// For each key with a line in flight: the number of the latest such line, and a channel that signals its completion.
     last_of_key: BTreeMap<LineKey, (u64, oneshot::Receiver<Option<SessionToken>>)>,
     /// The session token that covers all results so far.
     session: Option<Arc<str>>,
     count: u64,
     is_ended: bool,
-    /// The maximum number of lines in flight.
+    /// The maximum number of lines in flight, apart from gets.
     concurrency: usize,
     /// When the last result arrived, or `concurrency` last grew.
     last_progress: Instant,
@@ -151,6 +162,7 @@ struct FinishedLine {
     bytes: usize,
     number: u64,
     line_key: Option<LineKey>,
+    is_get: bool,
 }
 
 impl<B: RequestBody> RunningBatch<B> {
@@ -180,7 +192,7 @@ impl<B: RequestBody> RunningBatch<B> {
         loop {
             let (is_free, has_capacity) = (self.is_free(), results.has_capacity());
             let may_grow =
-                !is_free && self.in_flight.len() >= self.concurrency && self.concurrency < self.limits.requests / CONCURRENCY_SHARE;
+                !is_free && self.in_flight_writes() >= self.concurrency && self.concurrency < self.limits.requests / CONCURRENCY_SHARE;
             tokio::select! {
                 biased;
                 Some(done) = self.in_flight.next(), if !self.in_flight.is_empty() => return Some(self.finish(done)),
@@ -198,7 +210,13 @@ impl<B: RequestBody> RunningBatch<B> {
     }
 
     fn is_free(&self) -> bool {
-        self.in_flight.is_empty() || (self.in_flight.len() < self.concurrency && self.in_flight_bytes < self.limits.batch_ahead_bytes)
+        let has_memory = self.in_flight_bytes + self.unsent_bytes.load(Ordering::Relaxed) < self.limits.batch_ahead_bytes;
+        let has_capacity = self.in_flight_writes() < self.concurrency && self.in_flight_gets < self.limits.requests / GETS_SHARE;
+        self.in_flight.is_empty() || (has_memory && has_capacity)
+    }
+
+    fn in_flight_writes(&self) -> usize {
+        self.in_flight.len() - self.in_flight_gets
     }
 
     fn take(&mut self, line: Option<BatchLine>) {
@@ -223,7 +241,7 @@ impl<B: RequestBody> RunningBatch<B> {
         match parsed {
             Ok(request) => self.begin(request.within(self.idempotency_key.as_ref(), number), bytes, number),
             Err(problem) => {
-                let done = FinishedLine { result: LineResult::refused("unknown", &problem), bytes, number, line_key: None };
+                let done = FinishedLine { result: LineResult::refused("unknown", &problem), bytes, number, line_key: None, is_get: false };
                 self.in_flight.push_back(std::future::ready(done).boxed());
             }
         }
@@ -235,6 +253,9 @@ impl<B: RequestBody> RunningBatch<B> {
         let before = self.last_of_key.insert(line_key.clone(), (number, ended)).map(|(_, ended)| ended);
         self.worker.identity = self.worker.api.0.auth.refresh(&self.worker.identity);
         let worker = self.worker.clone();
+        let is_get = request.is_get();
+        self.in_flight_gets += usize::from(is_get);
+        let unsent_bytes = Arc::clone(&self.unsent_bytes);
         let work = async move {
             let seen = match before {
                 // An error means only that the previous line has finished and was dropped.
@@ -245,13 +266,16 @@ impl<B: RequestBody> RunningBatch<B> {
             let own = result.session.as_ref().and_then(|text| SessionToken::new(Arc::clone(text)).ok());
             // There may be no later line that waits for this one.
             let _ = end.send(own.or(seen));
-            FinishedLine { result, bytes, number, line_key: Some(line_key) }
+            unsent_bytes.fetch_add(result.value_bytes(), Ordering::Relaxed);
+            FinishedLine { result, bytes, number, line_key: Some(line_key), is_get }
         };
         self.in_flight.push_back(work.boxed());
     }
 
     fn finish(&mut self, mut done: FinishedLine) -> LineResult {
         self.in_flight_bytes -= done.bytes;
+        self.in_flight_gets -= usize::from(done.is_get);
+        self.unsent_bytes.fetch_sub(done.result.value_bytes(), Ordering::Relaxed);
         (self.concurrency, self.last_progress) = (self.limits.batch_ahead, Instant::now());
         if let Some(line_key) = done.line_key
             && self.last_of_key.get(&line_key).is_some_and(|(number, _)| *number == done.number)

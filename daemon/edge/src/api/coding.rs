@@ -22,6 +22,12 @@ pub(super) fn parts(stored: &str) -> (&str, Option<&str>) {
     split.map_or((stored, None), |(kind, coding)| (kind, Some(coding)))
 }
 
+/// The `content_type` and `content_encoding` of a value in a JSON result.
+pub(super) fn owned_parts(stored: Option<&str>) -> (Option<String>, Option<String>) {
+    let Some((kind, coding)) = stored.map(parts) else { return (None, None) };
+    (Some(kind.to_owned()), coding.map(str::to_owned))
+}
+
 /// Combines a content type with the request's `Content-Encoding` headers for storage.
 pub(super) fn combine(kind: Option<Arc<str>>, headers: &HeaderMap) -> Result<Option<Arc<str>>, ApiProblem> {
     let mut codings = Vec::new();

@@ -16,21 +16,21 @@ use isochrone_ident::{Key, Namespace, WallMicros};
 use isochrone_listener::auth::Right;
 use tokio::time::Instant;
 
+use super::fill::put_fill_headers;
 use super::{
     Api, RoutedRequest, cache_namespace, cached_namespace, coding, effective_level, header_bytes, public_host_name, without_body,
     wrong_mode,
 };
 use crate::body::ResponseBody;
-use crate::headers::{self, CACHE_STATUS, HeaderSink, ISOCHRONE_CONSISTENCY, ISOCHRONE_SESSION};
+use crate::headers::{self, CACHE_STATUS, HeaderSink, ISOCHRONE_CONSISTENCY, ISOCHRONE_SESSION, ISOCHRONE_STALE};
 use crate::problem::{ApiProblem, Kind, PROBLEM_JSON};
 use crate::range::{RangeSelection, select_range};
-use crate::route::namespace_and_key;
+use crate::route::{OCTETS, namespace_and_key};
 use crate::trace::TRACEPARENT;
 
 /// The index of the kv route in the route table.
 pub(super) const KV: usize = 0;
 pub(super) const PREFIX: &str = "/v1/kv/";
-const OCTETS: &str = "application/octet-stream";
 pub(super) const ABSENT: &str = "the key is absent: never written, deleted or expired";
 
 /// A read's conditional and range headers.
@@ -125,8 +125,14 @@ impl Api {
         let level = effective_level(&ns, &view, headers::level(&request.parts.headers, request.query.text("consistency")?)?)?;
         let for_update = for_update(&ns, &view, level, request.query.text("for")?)?;
         let conditions = ReadConditions::of(&request.parts.method, &request.parts.headers);
+        let fill = self.fill_times(&request, &ns, level)?.map(|times| (ns.clone(), key.clone(), times));
         let served = self.serve(ParsedRead { ns, key, level, for_update, session: request.session }).await?;
-        Ok(render(&request.parts.method, &conditions, served, self.now(), HeaderMap::with_capacity(12)))
+        let render = |served| render(&request.parts.method, &conditions, served, self.now(), HeaderMap::with_capacity(12));
+        let Some((ns, key, times)) = fill else { return Ok(render(served)) };
+        let (served, token) = Box::pin(self.fill(ns, key, times, served)).await?;
+        let mut response = render(served);
+        put_fill_headers(&mut response, token);
+        Ok(response)
     }
 
     /// Gets a read's result from the backend, from memory if possible.
@@ -194,8 +200,24 @@ fn remaining_ttl(object: &Object, now: WallMicros) -> Option<u64> {
 /// Writes the receipt headers and `Cache-Status`.
 pub(super) fn put_source(sink: &mut impl HeaderSink, served: &Served, now: WallMicros) {
     headers::put_receipt(sink, &served.receipt);
-    sink.add(CACHE_STATUS, |out| {
-        put_cache_status(out, served.source, served.object.as_ref().and_then(|object| remaining_ttl(object, now)))
+    match served.object.as_ref().and_then(|object| object.expires_at) {
+        Some(at) if is_stale(at, &served.receipt, now) => put_stale(sink, served.source, (now.0 - at.0) / 1_000_000),
+        at => sink.add(CACHE_STATUS, |out| put_cache_status(out, served.source, at.map(|at| at.0.saturating_sub(now.0) / 1_000_000))),
+    }
+}
+
+/// Whether a value whose TTL ends at this time is served past it.
+pub(super) fn is_stale(expires_at: WallMicros, receipt: &Receipt, now: WallMicros) -> bool {
+    expires_at <= now && receipt.consistency != Level::Strong
+}
+
+/// A stale value has a negative `ttl` (RFC 9211 section 2.4), once it has been stale for a whole second.
+#[cold]
+fn put_stale(sink: &mut impl HeaderSink, source: Source, stale_seconds: u64) {
+    sink.add_fixed(ISOCHRONE_STALE, "true");
+    sink.add(CACHE_STATUS, |out| match source {
+        Source::Hit if stale_seconds > 0 => put_labelled(out, b"isochrone; hit; ttl=-", stale_seconds),
+        _ => put_cache_status(out, source, Some(0)),
     });
 }
 

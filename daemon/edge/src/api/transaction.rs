@@ -336,7 +336,16 @@ fn result_json(source: &ResultSource, results: &[TransactionResult]) -> Option<V
     Some(match source {
         ResultSource::Result(number) => match results.get(*number)? {
             TransactionResult::Got(None) => Value::Null,
-            TransactionResult::Got(Some(object)) => value_json(&object.version, &object.value),
+            TransactionResult::Got(Some(object)) => {
+                let mut found = value_json(&object.version, &object.value);
+                let (content_type, content_encoding) = super::coding::owned_parts(object.content_type.as_deref());
+                for (name, text) in [("content_type", content_type), ("content_encoding", content_encoding)] {
+                    if let Some(text) = text {
+                        found[name] = text.into();
+                    }
+                }
+                found
+            }
             TransactionResult::Put(version) => json!({ "etag": format!("\"{version}\"") }),
             TransactionResult::Deleted => json!({}),
         },

@@ -12,6 +12,7 @@ use isochrone_command::{
 use isochrone_ident::{Key, Namespace};
 use isochrone_listener::auth::Right;
 
+use super::fill::{CacheOptions, fill_token};
 use super::fingerprint::RequestFingerprint;
 use super::{Api, RoutedRequest, cache_namespace, coding, effective_level, empty, wrong_mode};
 use crate::body::ResponseBody;
@@ -43,10 +44,12 @@ impl Api {
         check_range(headers)?;
         let content_type = coding::combine(content_type(headers)?, headers)?;
         let ttl = headers::effective_ttl(headers::requested_ttl(headers, request.query.text("ttl")?)?, &view)?;
+        let options = CacheOptions::of(headers, &ns, &view, ttl)?;
         let WholeUpload { bytes: value, held } =
             upload::whole(headers, body, view.value_bytes, &self.0.limits, &self.0.bodies.of(&request.identity)).await?;
         let op = WriteOp::Put { value, content_type, ttl };
-        let written = self.write(ParsedWrite { ns, key, op, preconditions, idempotency_key, level, session: request.session }).await?;
+        let intent = ParsedWrite { ns, key, op, preconditions, idempotency_key, level, session: request.session };
+        let written = if options.is_empty() { self.write(intent).await? } else { Box::pin(self.write_with(intent, options)).await? };
         drop(held);
         let status = if written.created == Some(true) { StatusCode::CREATED } else { StatusCode::NO_CONTENT };
         let mut response_headers = written_headers(&written.receipt, written.repeated);
@@ -59,6 +62,9 @@ impl Api {
         let (ns, key, view, level) = self.target(&request)?;
         let preconditions = preconditions_in(&ns, &view, headers::preconditions(headers)?)?;
         let idempotency_key = request.identity.scope_key(headers::idempotency_key(headers)?);
+        if let Some(token) = fill_token(headers, &ns, &view)? {
+            return Box::pin(self.release_fill(ns, key, token)).await;
+        }
         let (op, session) = (WriteOp::Delete, request.session);
         let written = self.write(ParsedWrite { ns, key, op, preconditions, idempotency_key, level, session }).await?;
         Ok(empty(StatusCode::NO_CONTENT, written_headers(&written.receipt, written.repeated)))
@@ -74,12 +80,22 @@ impl Api {
 
     /// Passes a write to the backend. Its deadline starts here, after the whole body has arrived.
     pub(super) async fn write(&self, intent: ParsedWrite) -> Result<Written, ApiProblem> {
+        let command = self.command_of(intent);
+        let is_keyed = command.idempotency_key.is_some();
+        let written = self.run_limited(command.deadline, self.0.backend.write(command), timed_out()).await;
+        written.map_err(|problem| if is_keyed { problem.with_retry_caveat() } else { problem })
+    }
+
+    async fn write_with(&self, intent: ParsedWrite, options: CacheOptions) -> Result<Written, ApiProblem> {
+        let is_keyed = intent.idempotency_key.is_some();
+        let written = self.put_cached(self.command_of(intent), options).await;
+        written.map_err(|problem| if is_keyed { problem.with_retry_caveat() } else { problem })
+    }
+
+    fn command_of(&self, intent: ParsedWrite) -> WriteCommand {
         let fingerprint = fingerprint(&intent);
         let ParsedWrite { ns, key, op, preconditions, idempotency_key, level, session } = intent;
-        let (deadline, is_keyed) = (self.deadline(), idempotency_key.is_some());
-        let command = WriteCommand { ns, key, op, preconditions, idempotency_key, fingerprint, level, session, deadline };
-        let written = self.run_limited(deadline, self.0.backend.write(command), timed_out()).await;
-        written.map_err(|problem| if is_keyed { problem.with_retry_caveat() } else { problem })
+        WriteCommand { ns, key, op, preconditions, idempotency_key, fingerprint, level, session, deadline: self.deadline() }
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Slot, WallMicros};
+use isochrone_replica::internal::{fresh_until, tags_of};
 use isochrone_replica::{FieldView, Record, View};
 use serde::{Deserialize, Serialize};
 
@@ -79,7 +80,11 @@ impl BackupEntry {
     }
 
     pub(super) fn of_record(place: EntryPlace, record: Record, at: WallMicros) -> Self {
-        let expires = record.expires_at();
+        // A backup has no place for tags, and no invalidation would reach the value without them.
+        if !tags_of(&record).is_empty() {
+            return Self::deleted(place);
+        }
+        let expires = fresh_until(&record);
         let content = match record.as_typed().filter(|_| place.kind != Kind::Value) {
             Some(typed) => typed.view(at, 0).and_then(SavedContent::of_view),
             None => record

@@ -35,7 +35,8 @@ impl PageReader<'_> {
         for (place, row) in rows {
             match row {
                 ReplicaRow::Eventual(record) => {
-                    entries.push(BackupEntry::of_record(place, self.cx.flushes.apply(&self.ns, record), self.source.at))
+                    let record = self.cx.flushes.apply(&self.ns, place.key.as_bytes(), record);
+                    entries.push(BackupEntry::of_record(place, record, self.source.at));
                 }
                 ReplicaRow::Strong(register) => registers.push((place, *register)),
             }

@@ -24,5 +24,7 @@ pub(crate) const LATENCY_TABLES: u32 = 8;
 pub(crate) const REMOTE_CACHING: u32 = 8;
 /// The first cluster format in which a slot's owner reports that a forwarded write failed because of other writers.
 pub(crate) const OUTBID_OWNERS: u32 = 8;
+/// The first cluster format with fill tokens, stale windows, tags and invalidations.
+pub(crate) const CACHE_ASIDE: u32 = 8;
 /// The highest cluster format that this build can write.
 pub(crate) const FORMAT_MAX: u32 = 8;

@@ -1,4 +1,5 @@
-//! Sends a client's whole request to a daemon inside the regions of a namespace that stays in them (P10).
+//! Sends a client's whole request to a daemon inside the regions of a namespace that stays in them (P10), or to the coordinator of a
+//! fill (F1).
 //!
 //! Each request has a stream of its own. The request and each response are messages in pieces, so they may exceed a frame. The first
 //! response is a `Result<_, Refusal>`.
@@ -30,6 +31,8 @@ const BULK_BYTES: usize = 64 << 10;
 pub(crate) struct RelayedRequest {
     pub(crate) service: ServiceId,
     pub(crate) namespaces: Vec<Namespace>,
+    /// The only daemon that may serve it. With `None`, the nearest one inside the namespaces' regions does.
+    pub(crate) daemon: Option<NodeId>,
     pub(crate) body: Bytes,
     /// Such a request is never sent to a second daemon unless the first has refused it.
     pub(crate) may_write: bool,
@@ -75,7 +78,7 @@ impl LocalNode {
     /// Returns the result of a request.
     pub(crate) async fn relay<T: DeserializeOwned>(&self, request: RelayedRequest) -> Result<T, Refusal> {
         let permit = timeout_at(request.deadline, self.relays.requests.acquire()).await;
-        let _permit = permit.map_err(|_| overloaded("requests for namespaces that stay in other regions"))?;
+        let _permit = permit.map_err(|_| overloaded("requests that another daemon must serve"))?;
         let class = if request.body.len() > BULK_BYTES { Traffic::Bulk } else { Traffic::Foreground };
         self.open_relay(request, class).await.map(|(response, _)| response)
     }
@@ -87,7 +90,7 @@ impl LocalNode {
         class: Traffic,
     ) -> Result<(T, RelayStream), Refusal> {
         let mut last = Refusal::NoReplica { detail: "the namespace stays in its regions, and no daemon there responds".into() };
-        for node in self.inside_daemons(&request.namespaces) {
+        for node in request.daemon.map_or_else(|| self.inside_daemons(&request.namespaces), |daemon| vec![daemon]) {
             let Ok(Ok(channel)) = timeout_at(request.deadline, self.mesh.open(node, request.service, class)).await else { continue };
             let (mut requests, mut responses) = channel.split();
             let exchange = async {
@@ -105,7 +108,9 @@ impl LocalNode {
                 // Another daemon may already know the namespace, or not be stopping.
                 Ok(Err(refusal @ (Refusal::NotReady { .. } | Refusal::NoSuchNamespace(_)))) => last = refusal,
                 Ok(result) => {
-                    lock(&self.relays.chosen).extend(request.namespaces.first().map(|ns| (ns.clone(), node)));
+                    if request.daemon.is_none() {
+                        lock(&self.relays.chosen).extend(request.namespaces.first().map(|ns| (ns.clone(), node)));
+                    }
                     return result.map(|response| (response, RelayStream { responses, _requests: requests }));
                 }
                 Err(ExchangeError::Channel(ChannelError::Busy | ChannelError::Refused(_))) => {}
@@ -120,7 +125,7 @@ impl LocalNode {
     }
 
     /// The reachable daemons inside the regions of all these namespaces, in the order in which to try them.
-    fn inside_daemons(&self, namespaces: &[Namespace]) -> Vec<NodeId> {
+    pub(crate) fn inside_daemons(&self, namespaces: &[Namespace]) -> Vec<NodeId> {
         let view = self.view.load();
         let inside = view.members.values().filter(|member| view.is_inside(member, namespaces)).map(|member| member.node);
         let mut ranked = self.mesh.rank(&Vec::from_iter(inside.filter(|node| *node != self.id() && self.is_reachable(*node))));

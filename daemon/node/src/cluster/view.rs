@@ -36,6 +36,8 @@ pub(crate) struct ClusterView {
     pub(crate) spec: Arc<ClusterSpec>,
     /// The Redis databases in the cluster file.
     pub(crate) redis_databases: Arc<[Arc<RedisDatabase>]>,
+    /// The longest `fill_guard` among them.
+    pub(crate) fill_guard_max: Option<std::time::Duration>,
     /// The default tables. It is another allocation whenever they or the tables of policies have changed.
     pub(crate) placement: Arc<Placement>,
     /// The tables of the namespaces that have a policy (P8).
@@ -142,6 +144,7 @@ fn redis_database(spec: isochrone_config::RedisDatabaseSpec) -> Arc<RedisDatabas
     let mut database = RedisDatabase::new(spec.number, spec.namespace);
     database.shared_channels = spec.channels.filter(|channels| *channels != database.namespace);
     database.strong_keys = spec.strong_keys.map(|(ns, patterns)| (ns, patterns.into_iter().map(Into::into).collect()));
+    database.fill_guard = spec.fill_guard;
     Arc::new(database)
 }
 
@@ -170,6 +173,7 @@ impl ClusterView {
             neighbours: neighbours.map(|member| member.node).collect(),
             missing_redundancy: missing_redundancy(state),
             redis_databases: spec.redis_databases().into_iter().map(redis_database).collect(),
+            fill_guard_max: spec.redis_databases().into_iter().filter_map(|database| database.fill_guard).max(),
             empty_token: Session::default().with_removals(removals).encode(ClusterTag::of(&state.cluster)).into(),
             served_fingerprint: served_fingerprint(state, me),
             members_fingerprint: xxh3_64(&state.members.values().flat_map(|member| member.store.0.to_le_bytes()).collect::<Vec<u8>>()),

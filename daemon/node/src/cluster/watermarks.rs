@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use isochrone_command::internal::MissTime;
 use isochrone_gossip::Call;
 use isochrone_ident::Hlc;
 use isochrone_ident::Namespace;
@@ -17,7 +18,9 @@ use isochrone_replica::{Horizon, Position, copy_age_ms};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::cluster::clock::millis;
 use crate::cluster::local::LocalNode;
+use crate::cluster::stable_holds::StableHolds;
 use crate::cluster::view::ClusterView;
 use crate::options::Mutation;
 use crate::wire::{self, PartialWatermarks, WatermarkRequest};
@@ -51,6 +54,7 @@ pub(crate) struct MemberWatermarks {
     pub(crate) verified_through: AtomicU64,
     /// The stable time at the start of each pull that is in flight.
     pub(crate) pulls: Mutex<Vec<Weak<Hlc>>>,
+    pub(crate) holds: StableHolds,
     /// Notified whenever a member's watermarks are updated.
     pub(crate) heard: watch::Sender<()>,
     /// When the heartbeats of each member were last requested.
@@ -116,6 +120,30 @@ impl MemberWatermarks {
     /// The same, but no later than the time since which the cache may have missed writes (C10).
     pub(crate) fn current_through(&self) -> Hlc {
         self.complete_through().min(Hlc(self.verified_through.load(Ordering::Acquire)))
+    }
+
+    /// The time of a miss that a client is about to learn of (F1). A member has either promised to write only later than `safe`, or its
+    /// clock cannot be that far behind.
+    pub(crate) fn miss_time(&self) -> MissTime {
+        let now = self.local.now();
+        let clock = self.local.stamps.issue_untracked(now).hlc;
+        let has_no_margin = self.local.options.has_planted_bug(Mutation::FillWithoutMargin);
+        if self.local.view.load().members.len() == 1 || has_no_margin {
+            return MissTime { safe: clock, clock };
+        }
+        let mut safe = self.complete_through();
+        if self.local.check_clock().is_ok() {
+            safe = safe.max(Hlc::at(WallMicros(now.0.saturating_sub(self.local.options.clock.ahead_ms_max * 1000))));
+        }
+        MissTime { safe, clock }
+    }
+
+    /// The latest time that may become stable, because of the fills that clients may still make (F3) and the invalidations that members
+    /// lack (F5).
+    pub(crate) fn held_at(&self) -> Option<Hlc> {
+        let guard = self.local.view.load().fill_guard_max;
+        let of_guard = guard.map(|guard| Hlc::at(WallMicros(self.local.now().0.saturating_sub(millis(guard) * 1000))));
+        self.holds.oldest().into_iter().chain(of_guard).min()
     }
 
     /// Applies `change` to the members' watermarks, and publishes the result.

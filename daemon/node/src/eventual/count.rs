@@ -74,7 +74,8 @@ impl ReadPath {
 
     async fn count_here(&self, request: &CountRequest, counted: CountedKeys, deadline: Instant) -> Result<Option<u64>, ExchangeError> {
         let CountRequest { ns, slots, session } = request;
-        if !self.store.has_only_cached_keys(ns) {
+        let is_swept = self.local.flushes.invalidations.is_swept(ns, self.local.view.load().phase_number());
+        if !self.store.has_only_cached_keys(ns) || !is_swept {
             return Ok(None);
         }
         self.sessions.catch_up(session, deadline).await.map_err(ExchangeError::Behind)?;

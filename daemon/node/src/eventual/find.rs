@@ -13,6 +13,7 @@ use isochrone_command::{Level, Refusal, Source};
 use isochrone_config::{NamespaceSpec, Retention};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Region, Slot};
 use isochrone_replica::{Record, Session};
+use isochrone_store::internal::ReplicaStore;
 use tokio::time::Instant;
 
 use super::copies::{CopiedKey, CopyNeeds, FetchResult};
@@ -250,6 +251,12 @@ impl ReadPath {
             tracing::error!(%error, ns = %wanted.ns, key = %wanted.key, "cannot read a record");
             Refusal::Internal { detail: Cow::Owned(error.to_string()) }
         })
+    }
+
+    /// What this daemon knows of a value without contacting another: its own record, and a read copy of any age.
+    pub(crate) fn known_record(&self, ns: &Namespace, key: &Key) -> Option<Record> {
+        let own = self.store.peek(ClusterView::slot(ns, key.as_bytes()), ns, Kind::Value, key.as_bytes()).ok().flatten();
+        join(own, self.copied_record(&CopiedKey { ns, kind: Kind::Value, key: key.as_bytes() }))
     }
 
     /// Merges a replica's response with this node's own undelivered write.

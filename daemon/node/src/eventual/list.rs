@@ -9,7 +9,7 @@ use isochrone_command::{Level, ListCommand, ListPage, Listed, Receipt, Refusal};
 use isochrone_config::NamespaceSpec;
 use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Key, Kind, Namespace, NodeId, Slot, WallMicros};
-use isochrone_replica::internal::{lacks_bytes, served_version};
+use isochrone_replica::internal::{is_cached_value, lacks_bytes, served_version};
 use isochrone_replica::{Record, Session};
 use isochrone_store::internal::{PAGE_KEY_BYTES_MAX, ReplicaStore};
 use tokio::time::{Instant, timeout_at};
@@ -236,12 +236,23 @@ impl ReadPath {
         if let Some(flush) = flush.filter(|flush| item.version < *flush) {
             return Ok(isochrone_store::Listed { version: flush, bytes: 0, expires_at: None, live: false, ..item });
         }
-        let may_differ = isochrone_replica::is_object_version(item.version) && (flush.is_some() || view.is_evictable(ns));
+        let invalidations = &self.local.flushes.invalidations;
+        let is_object = isochrone_replica::is_object_version(item.version);
+        if !is_object
+            && invalidations.has_pending(ns)
+            && invalidations.table().eviction_time_of(ns, item.key.as_bytes(), &[], item.version.hlc).is_some()
+        {
+            return Ok(invalidated(item));
+        }
+        let may_differ = is_object && (flush.is_some() || view.is_evictable(ns) || invalidations.has_pending(ns));
         if !may_differ || item.expires_at == Some(WallMicros(0)) {
             return Ok(item);
         }
         let record = self.store.peek(ClusterView::slot(ns, item.key.as_bytes()), ns, Kind::Value, item.key.as_bytes())?;
-        let Some(record) = record.map(|record| self.local.flushes.apply(ns, record)) else { return Ok(item) };
+        let Some(record) = record.map(|record| self.local.flushes.after_flush(ns, record)) else { return Ok(item) };
+        if invalidations.eviction_time(ns, item.key.as_bytes(), &record).is_some() {
+            return Ok(invalidated(item));
+        }
         // Sessions must cover the eviction of a key that is left out.
         let version = if record.expires_at() == Some(WallMicros(0)) { record.version } else { served_version(&record) };
         let bytes = written_bytes(&record).unwrap_or(item.bytes);
@@ -259,12 +270,17 @@ impl ReadPath {
     }
 }
 
+/// A listed value that an invalidation has removed (F5).
+fn invalidated(item: isochrone_store::Listed) -> isochrone_store::Listed {
+    isochrone_store::Listed { bytes: 0, expires_at: None, live: false, ..item }
+}
+
 /// The size of a value that was written whole, however it is stored (C2), or zero for a remote string (C8). `None` for other states, which
 /// are listed with their stored size.
 pub(super) fn written_bytes(record: &Record) -> Option<u64> {
     if lacks_bytes(record) {
         return Some(0);
-    } else if record.as_object().is_some() && isochrone_replica::is_object_version(served_version(record)) {
+    } else if record.as_object().is_some() && isochrone_replica::is_object_version(served_version(record)) && !is_cached_value(record) {
         return None;
     }
     Some(record.clone().into_visible(WallMicros(0), 0)?.value.len() as u64)

@@ -130,7 +130,7 @@ impl ReadPath {
         let (ns, kind) = (&request.ns, request.kind);
         let wanted = KeyLookup { spec, slot, ns, kind, key, session: &Session::default(), has_token: true, deadline };
         let found = self.find_at_majority(majority.view, &wanted).await?;
-        Ok(found.record.and_then(|record| self.listed(kind, key, &self.local.flushes.apply(ns, record))))
+        Ok(found.record.and_then(|record| self.listed(kind, key, &self.local.flushes.apply(ns, key.as_bytes(), record))))
     }
 
     /// Converts a record to a listing entry. `None` if it is not visible.

@@ -165,7 +165,7 @@ impl StateExchange {
     /// extended the deadline, a collection may return without the elements that this one has added meanwhile. So it stays while space is
     /// plentiful.
     pub(crate) fn remainder_of(&self, Entry { ns, kind, record, .. }: &Entry) -> Option<Record> {
-        let is_visible = self.local.flushes.apply(ns, record.clone()).is_visible(self.local.now(), EXPIRED_FOR_MS);
+        let is_visible = self.local.flushes.after_flush(ns, record.clone()).is_visible(self.local.now(), EXPIRED_FOR_MS);
         let has_expired = !is_visible && oldest_write(record).is_some();
         if !has_expired || !self.local.has_cache_rule(Mutation::KeepExpired) || self.local.view.load().is_evictable(ns) {
             return None;

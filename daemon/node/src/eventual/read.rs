@@ -7,7 +7,7 @@ use isochrone_command::{
 };
 use isochrone_config::{Mode as NamespaceMode, NamespaceSpec};
 use isochrone_ident::{Kind, Namespace, WallMicros};
-use isochrone_replica::internal::served_version;
+use isochrone_replica::internal::{served_version, stale_window_ms};
 use isochrone_replica::{Record, Session};
 use isochrone_store::Store;
 
@@ -61,7 +61,7 @@ impl ReadPath {
         let has_token = session.is_some();
         let Ok(session) = self.sessions.session_of(session) else { return FastRead::Ask };
         let respond = |record, age_ms, session, now| {
-            let read = self.fast_read_of(ns, record, age_ms, session, now);
+            let read = self.fast_read_of(ns, key, record, age_ms, session, now);
             if matches!(read, FastRead::Answer(Served { object: Some(_), .. })) {
                 self.operations.uses.record(&view, spec, slot, key);
             }
@@ -85,10 +85,18 @@ impl ReadPath {
         }
     }
 
-    fn fast_read_of(&self, ns: &Namespace, record: Option<Record>, age_ms: Option<u64>, session: Session, now: WallMicros) -> FastRead {
+    fn fast_read_of(
+        &self,
+        ns: &Namespace,
+        key: &[u8],
+        record: Option<Record>,
+        age_ms: Option<u64>,
+        session: Session,
+        now: WallMicros,
+    ) -> FastRead {
         let token = self.sessions.token_of(session, record.as_ref());
         let receipt = Receipt { consistency: Level::Local, region: self.local.me.region.clone(), age_ms, session: Some(token), path: None };
-        FastRead::Answer(Served { object: self.object(ns, record, now), receipt, source: Source::Hit })
+        FastRead::Answer(Served { object: self.object(ns, key, record, now), receipt, source: Source::Hit })
     }
 
     /// Reads a key in an eventual namespace.
@@ -108,7 +116,7 @@ impl ReadPath {
         let found = self.find_for_client(command.level, view, &wanted).await?;
         let slot = wanted.slot;
         let receipt = self.receipt(&found, session);
-        let object = self.object(&command.ns, found.record, self.local.now());
+        let object = self.object(&command.ns, command.key.as_bytes(), found.record, self.local.now());
         if object.is_some() {
             self.operations.uses.record(view, spec, slot, command.key.as_bytes());
         }
@@ -116,7 +124,7 @@ impl ReadPath {
     }
 
     /// Like [`Self::find_at`], for a client that only reads.
-    async fn find_for_client(&self, level: Level, view: &ClusterView, wanted: &KeyLookup<'_>) -> Result<FoundState, Refusal> {
+    pub(crate) async fn find_for_client(&self, level: Level, view: &ClusterView, wanted: &KeyLookup<'_>) -> Result<FoundState, Refusal> {
         if level == Level::Quorum || view.reads_here(wanted.spec, wanted.slot) {
             return self.find_at(level, view, wanted).await;
         }
@@ -143,11 +151,15 @@ impl ReadPath {
         Receipt { consistency: found.level, region: found.region.clone(), age_ms: found.age_ms, session: Some(token), path: None }
     }
 
-    fn object(&self, ns: &Namespace, record: Option<Record>, now: WallMicros) -> Option<Object> {
-        let record = self.local.flushes.apply(ns, record?);
+    /// The value that a client gets of a record.
+    #[inline]
+    pub(crate) fn object(&self, ns: &Namespace, key: &[u8], record: Option<Record>, now: WallMicros) -> Option<Object> {
+        let record = self.local.flushes.apply(ns, key, record?);
         let version = served_version(&record);
+        let stale_micros = stale_window_ms(&record).saturating_mul(1000);
         let live = record.into_visible(now, self.local.options.clock.ahead_ms_max)?;
-        Some(Object { value: live.value, content_type: live.content_type, version, expires_at: live.expires_at })
+        let expires_at = live.expires_at.map(|deadline| WallMicros(deadline.0.saturating_sub(stale_micros)));
+        Some(Object { value: live.value, content_type: live.content_type, version, expires_at })
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use futures_util::future::BoxFuture;
 use isochrone_command::{IdempotencyKey, Level, Receipt, Refusal, WriteCommand, WriteOp, Written};
 use isochrone_ident::{Key, Kind, Namespace, Version, lock};
+use isochrone_replica::internal::{CachedValue, FillOrder, TagHash};
 use isochrone_replica::{Live, Record, Sequence, Session};
 use isochrone_store::Store;
 use isochrone_store::{Committed, Durability, KeptAnswer, OnEnded, Placed, RequestKey, Write, WriteError, WriteSet};
@@ -19,6 +20,7 @@ use crate::cluster::clock::millis;
 use crate::cluster::identity::HLC_HIGH;
 use crate::cluster::local::LocalNode;
 use crate::cluster::sessions::SessionTokens;
+use crate::cluster::stable_holds::StableHold;
 use crate::cluster::view::ClusterView;
 use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::actors::OwnActors;
@@ -52,6 +54,15 @@ pub(crate) struct IdempotencyRecord {
     pub(crate) version: Version,
 }
 
+/// What a put of a cache client has besides its value.
+pub(crate) struct PutOptions {
+    pub(crate) tags: Vec<TagHash>,
+    pub(crate) stale_window_ms: u64,
+    pub(crate) fill: Option<FillOrder>,
+    /// It is kept until the write is in the operation log (F3).
+    pub(crate) hold: Option<Arc<StableHold>>,
+}
+
 /// A write that has been committed locally.
 struct AcceptedWrite {
     version: Version,
@@ -66,21 +77,30 @@ impl WritePath {
     /// Accepts a write to an eventual namespace. Every write allocates the returned future, so level `quorum` has a separate one to keep
     /// the common case small.
     pub(crate) fn write(self: &Arc<Self>, command: WriteCommand) -> BoxFuture<'_, Result<Written, Refusal>> {
+        self.write_with(command, None)
+    }
+
+    /// Like [`Self::write`], for a put that may have options.
+    pub(crate) fn write_with(
+        self: &Arc<Self>,
+        command: WriteCommand,
+        options: Option<Box<PutOptions>>,
+    ) -> BoxFuture<'_, Result<Written, Refusal>> {
         match command.level {
-            Level::Quorum => Box::pin(self.write_at_quorum(command)),
+            Level::Quorum => Box::pin(self.write_at_quorum(command, options)),
             _ => Box::pin(async move {
                 let (view, level) = (self.local.view.load_full(), command.level);
-                let taken = self.commit_locally(&view, command).await?;
+                let taken = self.commit_locally(&view, command, options).await?;
                 Ok(self.written(taken, level))
             }),
         }
     }
 
     /// Level `quorum`: returns once a majority of the replicas have it.
-    async fn write_at_quorum(self: &Arc<Self>, command: WriteCommand) -> Result<Written, Refusal> {
+    async fn write_at_quorum(self: &Arc<Self>, command: WriteCommand, options: Option<Box<PutOptions>>) -> Result<Written, Refusal> {
         let (view, level) = (self.local.view.load_full(), command.level);
         let (ns, key, deadline) = (command.ns.clone(), command.key.clone(), self.write_deadline(command.deadline));
-        let taken = self.commit_locally(&view, command).await?;
+        let taken = self.commit_locally(&view, command, options).await?;
         let Some(spec) = view.namespace(&ns) else { return Err(Refusal::NoSuchNamespace(ns)) };
         let slot = ClusterView::slot(&ns, key.as_bytes());
         let wanted = KeyLookup { spec, slot, ns: &ns, kind: Kind::Value, key: &key, session: &taken.session, has_token: true, deadline };
@@ -88,20 +108,26 @@ impl WritePath {
         Ok(self.written(taken, level))
     }
 
-    async fn commit_locally(self: &Arc<Self>, view: &ClusterView, command: WriteCommand) -> Result<AcceptedWrite, Refusal> {
+    async fn commit_locally(
+        self: &Arc<Self>,
+        view: &ClusterView,
+        command: WriteCommand,
+        options: Option<Box<PutOptions>>,
+    ) -> Result<AcceptedWrite, Refusal> {
         let session = self.sessions.session_of(command.session.as_ref().map(isochrone_command::SessionToken::as_str))?;
         self.leases.await_first(view, &command.ns).await;
         let evictable = self.check_write(view, &command.ns, &command.key, command.level)?;
         self.follow_session(&session)?;
         let (fingerprint, deadline) = (command.fingerprint, self.write_deadline(command.deadline));
         let (level, ns, key) = (command.level, command.ns.clone(), command.key.clone());
-        let (mut set, version) = self.write_set(command, evictable, &session)?;
+        let hold = options.as_ref().and_then(|options| options.hold.clone());
+        let (mut set, version) = self.write_set(command, options, evictable, &session)?;
         if let Some(Placed { slot, write: Write::Merge(record), .. }) = set.entries.first() {
             self.reads.expect_own_write(view, &ns, *slot, &key, record);
         }
         // A quorum write waits on its log position, which an in-memory commit does not get immediately.
         if evictable && level != Level::Quorum {
-            match self.store.commit_in_memory(set, || self.commit_callback(version)) {
+            match self.store.commit_in_memory(set, || self.commit_callback_with(version, hold.clone())) {
                 Ok(()) => {
                     self.reads.copies.stored_here(&CopiedKey { ns: &ns, kind: Kind::Value, key: key.as_bytes() }, version);
                     return Ok(AcceptedWrite { version, is_repeat: false, logged: None, session });
@@ -113,7 +139,8 @@ impl WritePath {
             Some(Write::Merge(record)) if view.members.len() > 1 => self.retries.copy_of(&ns, &key, record),
             _ => None,
         };
-        let committed = self.commit(set, version, deadline).await?.map_err(|error| refusal_of(&error))?;
+        let committed =
+            self.commit_then(set, self.commit_callback_with(version, hold), deadline).await?.map_err(|error| refusal_of(&error))?;
         let first = committed.earlier.as_deref().map(|earlier| stored_result(earlier, fingerprint)).transpose()?;
         copy.into_iter().filter(|_| first.is_none()).for_each(|copy| self.retries.remember(copy));
         let logged = committed.outcomes.first().and_then(|outcome| outcome.logged);
@@ -145,7 +172,11 @@ impl WritePath {
         version: Version,
         deadline: Instant,
     ) -> Result<Result<Committed, WriteError>, Refusal> {
-        let committed = self.store.commit_then(set, self.commit_callback(version));
+        self.commit_then(set, self.commit_callback(version), deadline).await
+    }
+
+    async fn commit_then(&self, set: WriteSet, ended: OnEnded, deadline: Instant) -> Result<Result<Committed, WriteError>, Refusal> {
+        let committed = self.store.commit_then(set, ended);
         let late = |_| Refusal::OutcomeUnknown { detail: "the disk write timed out".into() };
         tokio::time::timeout_at(deadline, committed).await.map_err(late)
     }
@@ -214,17 +245,31 @@ impl WritePath {
     }
 
     /// Builds the commit for a write, and issues its version.
-    fn write_set(&self, command: WriteCommand, evictable: bool, session: &Session) -> Result<(WriteSet, Version), Refusal> {
+    fn write_set(
+        &self,
+        command: WriteCommand,
+        options: Option<Box<PutOptions>>,
+        evictable: bool,
+        session: &Session,
+    ) -> Result<(WriteSet, Version), Refusal> {
         let key = command.idempotency_key.as_ref().map(request_key).transpose()?;
         let now = self.local.now();
-        let version = self.local.stamps.issue(now);
-        let first = IdempotencyRecord { fingerprint: command.fingerprint, version };
+        let issued = self.local.stamps.issue(now);
         let record = match command.op {
-            WriteOp::Delete => Record::tombstone(version),
+            WriteOp::Delete => Record::tombstone(issued),
             WriteOp::Put { value, content_type, ttl } => {
-                Record::live(version, Live { value, content_type, expires_at: ttl.map(|ttl| now.plus_millis(millis(ttl))) })
+                let live = Live { value, content_type, expires_at: ttl.map(|ttl| now.plus_millis(millis(ttl))) };
+                match options {
+                    None => Record::live(issued, live),
+                    Some(options) => {
+                        let PutOptions { tags, stale_window_ms, fill, .. } = *options;
+                        CachedValue { live, tags, stale_window_ms, fill }.into_record(issued, self.local.options.clock.ahead_ms_max)
+                    }
+                }
             }
         };
+        let version = record.version;
+        let first = IdempotencyRecord { fingerprint: command.fingerprint, version };
         let until = now.plus_millis(millis(self.local.options.idempotency_ttl));
         let unsynced = evictable || self.local.options.has_planted_bug(Mutation::AcknowledgeUnsynced);
         let set = WriteSet {
@@ -249,6 +294,15 @@ impl WritePath {
     pub(crate) fn commit_callback(self: &Arc<Self>, version: Version) -> OnEnded {
         let context = Arc::clone(self);
         Box::new(move |committed| context.operations.finish_commit(version, committed))
+    }
+
+    fn commit_callback_with(self: &Arc<Self>, version: Version, hold: Option<Arc<StableHold>>) -> OnEnded {
+        let callback = self.commit_callback(version);
+        let Some(hold) = hold else { return callback };
+        Box::new(move |committed| {
+            callback(committed);
+            drop(hold);
+        })
     }
 }
 

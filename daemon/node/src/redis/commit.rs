@@ -10,6 +10,7 @@ use isochrone_redis::{Effect, Outcome};
 use tokio::time::Instant;
 
 use super::execution::{Execution, Interruption, Role, StrongRead, partly_applied};
+use super::fill_guard::is_fill;
 use super::index_order::Writes;
 use super::interpreters::run_long;
 use super::keyspace::BatchKey;
@@ -124,6 +125,14 @@ impl Execution<'_> {
                 KeyPlace::Unreachable if !effects.last().is_some_and(records::is_plain) || key.loaded.spec.ttl_max.is_some() => {
                     return Err(Refusal::NoReplica { detail: "only SET and DEL work without one; nothing was applied".into() }.into());
                 }
+                _ if let Some(miss) = self.batch.misses.get(&key.loaded.key).filter(|_| is_fill(&effects)) => {
+                    key.loaded.fill = path.fill_order(&key.loaded, *miss);
+                    if key.loaded.fill.is_some() {
+                        local.push((&mut key.loaded, effects));
+                    } else {
+                        key.loaded.entry = key.loaded.record.as_ref().and_then(records::entry_of);
+                    }
+                }
                 KeyPlace::Local | KeyPlace::Unreachable => local.push((&mut key.loaded, effects)),
             }
         }
@@ -144,7 +153,7 @@ impl Execution<'_> {
         let goes_first = |_: &NodeId, commands: &mut Vec<Vec<Bytes>>| path.orders_indexes() && Writes::of_commands(commands) < own;
         let earlier = BTreeMap::from_iter(remote.extract_if(.., goes_first));
         if !earlier.is_empty() {
-            Box::pin(path.apply_at_homes(&self.batch.database, earlier, &mut self.home_locks, now_ms, deadline)).await?;
+            Box::pin(path.apply_at_homes(self.batch, earlier, &mut self.home_locks, now_ms, deadline)).await?;
             is_partly_applied = true;
         }
         let guards = std::mem::take(&mut self.keys.guards).into_values().collect();
@@ -157,7 +166,7 @@ impl Execution<'_> {
         self.keys.unload(|key| key.place == KeyPlace::Local || (is_read_only && key.place != KeyPlace::Unreachable));
         self.keys.clear();
         if !remote.is_empty() {
-            Box::pin(path.apply_at_homes(&self.batch.database, remote, &mut self.home_locks, now_ms, deadline)).await?;
+            Box::pin(path.apply_at_homes(self.batch, remote, &mut self.home_locks, now_ms, deadline)).await?;
         }
         Ok(())
     }

@@ -61,6 +61,7 @@ fn part_of(batch: &RedisBatch, commands: Vec<Vec<Bytes>>) -> RedisBatch {
     let mut part = RedisBatch::new(Arc::clone(&batch.database), commands, batch.protocol);
     part.is_transaction = batch.is_transaction;
     part.notice_level = batch.notice_level;
+    part.misses.clone_from(&batch.misses);
     part
 }
 

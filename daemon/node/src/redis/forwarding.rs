@@ -14,7 +14,9 @@ use tokio::time::Instant;
 
 use super::execution::{Executed, Role, partly_applied};
 use super::home_locks::HomeLocks;
-use super::messages::{ForwardedBatch, ForwardedLevel, ForwardedNotice, ForwardedOptions, ForwardedOutcome, RedisRequest, UnderLocks};
+use super::messages::{
+    ForwardedBatch, ForwardedLevel, ForwardedMiss, ForwardedNotice, ForwardedOptions, ForwardedOutcome, RedisRequest, UnderLocks,
+};
 use super::shape::BatchShape;
 use super::{BATCH_TIMEOUT, REACHABILITY_POLL, RedisPath};
 use crate::cluster::clock::millis;
@@ -44,7 +46,7 @@ impl RedisPath {
     /// Runs at each home the commands that repeat the effects of a batch that ran here.
     pub(super) async fn apply_at_homes(
         self: &Arc<Self>,
-        database: &Arc<RedisDatabase>,
+        whole: &RedisBatch,
         commands: BTreeMap<NodeId, Vec<Vec<Bytes>>>,
         locks: &mut HomeLocks<'_>,
         now_ms: i64,
@@ -54,7 +56,8 @@ impl RedisPath {
         let held = &*locks;
         let apply = |home, commands| async move {
             let under_locks = held.homes.contains(&home).then_some(UnderLocks { locks: held.number, now_ms });
-            let mut batch = RedisBatch::new(Arc::clone(database), commands, Protocol::Resp2);
+            let mut batch = RedisBatch::new(Arc::clone(&whole.database), commands, Protocol::Resp2);
+            batch.misses.clone_from(&whole.misses);
             batch.is_transaction = true;
             match self.forward(home, &batch, under_locks, deadline).await? {
                 Forwarded::Done(Executed::Ran(_)) => Ok(()),
@@ -101,7 +104,8 @@ impl RedisPath {
         // Only daemons that know notices accept a cluster file with shared channels.
         let request = if self.local.has_format(REDIS_NOTICES) || shared_channels.is_some() {
             let notice_level = Some(ForwardedLevel(batch.notice_level));
-            let options = ForwardedOptions { shared_channels: shared_channels.clone(), under_locks, notice_level, fence, copies };
+            let misses = ForwardedMiss::of(&batch.misses);
+            let options = ForwardedOptions { shared_channels: shared_channels.clone(), under_locks, notice_level, fence, copies, misses };
             RedisRequest::RunWithNotices(forwarded, options)
         } else if let Some(UnderLocks { locks, now_ms }) = under_locks {
             RedisRequest::Commit { locks, now_ms, batch: forwarded }
@@ -197,7 +201,7 @@ impl RedisPath {
         self: &Arc<Self>,
         from: NodeId,
         forwarded: ForwardedBatch,
-        ForwardedOptions { shared_channels, under_locks, notice_level, fence, copies }: ForwardedOptions,
+        ForwardedOptions { shared_channels, under_locks, notice_level, fence, copies, misses }: ForwardedOptions,
         deadline: Instant,
     ) -> ForwardedOutcome {
         let mut database = RedisDatabase::new(0, forwarded.namespace);
@@ -213,6 +217,7 @@ impl RedisPath {
         let protocol = if forwarded.is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
         let mut batch = RedisBatch::new(Arc::new(database), forwarded.commands, protocol);
         batch.is_transaction = forwarded.is_transaction;
+        batch.misses = ForwardedMiss::into_map(misses);
         batch.fence = if self.local.options.has_planted_bug(Mutation::IgnoreFence) { None } else { fence };
         batch.notice_level = notice_level.as_ref().map(|level| level.0).unwrap_or_default();
         batch.watched = forwarded.watched.into_iter().map(|(key, version)| (key, KeyVersion(version))).collect();

@@ -240,7 +240,7 @@ impl RedisPath {
             }
             let Ok(mut record) = self.read_local(&loaded) else { break };
             if is_for_delete {
-                record = record.map(|record| self.without_value(spec, record));
+                record = record.map(|record| self.without_value(&loaded, record));
             }
             let record_bytes = record.as_ref().map_or(0, Record::bytes);
             bytes += record_bytes;

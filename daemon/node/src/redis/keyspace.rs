@@ -277,7 +277,7 @@ impl<'a> BatchKeys<'a> {
             None => path.read_local(loaded)?,
         };
         if is_for_delete || (self.ignores_strings && record.as_ref().is_some_and(|record| record.as_object().is_none())) {
-            record = record.map(|record| path.without_value(loaded.spec, record));
+            record = record.map(|record| path.without_value(loaded, record));
         }
         let has_omitted_members = is_for_delete && records::omit_members(&mut record);
         path.load_local_record(loaded, record, self.stable);

@@ -9,7 +9,7 @@ use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros, lock
 use isochrone_quorum::Revision;
 use isochrone_redis::internal::{CommandResult, NoticeLevel, Property};
 use isochrone_redis::{Batch, Command, Effect, Entry, Keyspace, NotLoaded, ScanPage, Value};
-use isochrone_replica::internal::{after_collected, delete, deleted_unread, edit};
+use isochrone_replica::internal::{CachedValue, FillOrder, after_collected, delete, deleted_unread, edit, invalidated};
 use isochrone_replica::{EditStamp, Record, RedisObject};
 use isochrone_store::internal::{ReplicaStore, ReplicatedCache};
 use isochrone_store::{CachedWrite, Durability, Placed, Write, WriteSet};
@@ -46,6 +46,8 @@ pub(super) struct LoadedKey<'a> {
     pub(super) access: KeyAccess,
     /// Whether a command has made a write that Redis would have made too.
     pub(super) has_changed: bool,
+    /// Set if its first write is a fill (F6).
+    pub(super) fill: Option<FillOrder>,
 }
 
 /// Why a local key is read.
@@ -77,6 +79,7 @@ impl<'a> LoadedKey<'a> {
             stable: Hlc::ZERO,
             access: KeyAccess::Use,
             has_changed: false,
+            fill: None,
         }
     }
 
@@ -261,8 +264,8 @@ impl RedisPath {
     }
 
     /// The record as far as a delete needs it.
-    pub(super) fn without_value(&self, spec: &NamespaceSpec, record: Record) -> Record {
-        records::without_value(self.local.flushes.apply(&spec.name, record))
+    pub(super) fn without_value(&self, loaded: &LoadedKey<'_>, record: Record) -> Record {
+        records::without_value(self.local.flushes.apply(&loaded.spec.name, loaded.key.as_bytes(), record))
     }
 
     pub(super) fn read_local(&self, loaded: &LoadedKey<'_>) -> Result<Option<Record>, Refusal> {
@@ -292,6 +295,12 @@ impl RedisPath {
             Some(flush) => Some(record.map_or_else(|| Record::tombstone(flush), |record| record.after_flush(flush))),
             None => record,
         };
+        let invalidations = &self.local.flushes.invalidations;
+        if let Some(named) =
+            loaded.record.as_ref().and_then(|record| invalidations.eviction_time(&loaded.spec.name, loaded.key.as_bytes(), record))
+        {
+            loaded.record = loaded.record.take().map(|record| invalidated(record, named));
+        }
         loaded.entry = loaded.record.as_ref().and_then(|record| self.state.views.take(&loaded.spec.name, &loaded.key, record));
     }
 
@@ -323,9 +332,13 @@ impl RedisPath {
             loaded.record = loaded.record.take().filter(|flush| flush.version.hlc > collected).or_else(|| Some(after_collected(collected)));
         }
         let bytes_before = loaded.record.as_ref().map_or(0, Record::bytes);
+        let is_fill = loaded.fill.is_some();
         for effect in effects.chain(cap).filter(|effect| *effect != Effect::Expired) {
             let version = version.take().unwrap_or_else(|| self.local.stamps.issue_untracked(now));
             loaded.record = self.record_after(loaded, effect, &EditStamp { version, now, stable, settled });
+        }
+        if is_fill {
+            loaded.entry = loaded.record.as_ref().and_then(records::entry_of);
         }
         if !loaded.has_changed {
             let after = loaded.version_with(loaded.record.as_ref().map(|record| record.version), now_ms);
@@ -346,6 +359,10 @@ impl RedisPath {
         let has_bug = |bug| self.local.options.has_planted_bug(bug);
         let spares_unseen = loaded.is_replicated || (loaded.lacks_replica && self.local.has_cache_rules());
         match effect {
+            Effect::Replace(entry) if loaded.fill.is_some() => {
+                let value = CachedValue { live: records::live_of(&entry), tags: Vec::new(), stale_window_ms: 0, fill: loaded.fill.take() };
+                Some(value.into_record(stamp.version, self.local.options.clock.ahead_ms_max))
+            }
             Effect::Replace(entry) => Some(Record::live(stamp.version, records::live_of(&entry))),
             Effect::Delete if spares_unseen && !has_bug(Mutation::DeleteUnseen) => Some(delete(held, stamp)),
             Effect::Delete => Some(Record::tombstone(stamp.version)),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use isochrone_command::internal::MissTime;
 use isochrone_ident::{Hlc, Key, Namespace, NodeId, Slot, Version};
 use isochrone_redis::internal::{Notice, NoticeLevel};
 use isochrone_replica::{Opening, Position, Record};
@@ -74,6 +75,25 @@ pub(super) struct ForwardedOptions {
     pub(super) fence: Option<Hlc>,
     /// The sender's invalidation stream from the receiver, if it wants read copies of the keys that it writes.
     pub(super) copies: Option<Opening>,
+    pub(super) misses: Vec<ForwardedMiss>,
+}
+
+/// A key whose first write in a batch is a fill (F6), with the fields of its [`MissTime`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ForwardedMiss {
+    key: Key,
+    safe: Hlc,
+    clock: Hlc,
+}
+
+impl ForwardedMiss {
+    pub(super) fn of(misses: &BTreeMap<Key, MissTime>) -> Vec<Self> {
+        misses.iter().map(|(key, miss)| Self { key: key.clone(), safe: miss.safe, clock: miss.clock }).collect()
+    }
+
+    pub(super) fn into_map(misses: Vec<Self>) -> BTreeMap<Key, MissTime> {
+        misses.into_iter().map(|Self { key, safe, clock }| (key, MissTime { safe, clock })).collect()
+    }
 }
 
 /// The state of a key after a forwarded batch, for the sender to keep as a read copy.

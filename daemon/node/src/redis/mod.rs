@@ -15,6 +15,7 @@
 mod commit;
 mod dispatch;
 mod execution;
+mod fill_guard;
 mod flush;
 mod forwarding;
 mod groups;

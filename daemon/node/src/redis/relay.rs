@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::forwarding::encoded;
-use super::messages::{ForwardedLevel, ForwardedNotice};
+use super::messages::{ForwardedLevel, ForwardedMiss, ForwardedNotice};
 use super::shape::BatchShape;
 use super::{BATCH_TIMEOUT, RedisPath};
 use crate::cluster::relay::{RelayedRequest, encode_response};
@@ -38,6 +38,7 @@ enum RedisOperation {
         watched: Vec<(Key, u128)>,
         is_resp3: bool,
         notice_level: ForwardedLevel,
+        misses: Vec<ForwardedMiss>,
     },
     /// The response is a `u128`.
     KeyVersion(Key),
@@ -58,7 +59,7 @@ impl RedisPath {
         let body = wire::encode(&RelayedRedis { number, namespace, shared_channels, strong_keys, operation });
         let namespaces = database.namespaces().cloned().collect();
         let deadline = Instant::now() + BATCH_TIMEOUT + self.local.options.read_deadline;
-        self.local.relay(RelayedRequest { service: wire::RELAY_REDIS, namespaces, body, may_write, deadline }).await
+        self.local.relay(RelayedRequest { service: wire::RELAY_REDIS, namespaces, daemon: None, body, may_write, deadline }).await
     }
 
     pub(crate) async fn relay_batch(&self, batch: RedisBatch) -> Result<Option<Vec<CommandResult>>, Refusal> {
@@ -69,6 +70,7 @@ impl RedisPath {
             watched: batch.watched.into_iter().map(|(key, version)| (key, version.0)).collect(),
             is_resp3: batch.protocol == Protocol::Resp3,
             notice_level: ForwardedLevel(batch.notice_level),
+            misses: ForwardedMiss::of(&batch.misses),
         };
         let Some(replies) = self.relay::<RelayedReplies>(&batch.database, operation, may_write).await? else { return Ok(None) };
         let is_count_valid = replies.len() <= batch.commands.len() && replies.is_empty() == batch.commands.is_empty();
@@ -102,12 +104,13 @@ impl RedisPath {
             return encode_response::<()>(Err(refusal));
         }
         match request.operation {
-            RedisOperation::Run { commands, is_transaction, watched, is_resp3, notice_level } => {
+            RedisOperation::Run { commands, is_transaction, watched, is_resp3, notice_level, misses } => {
                 let protocol = if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
                 let mut batch = RedisBatch::new(Arc::new(database), commands, protocol);
                 batch.is_transaction = is_transaction;
                 batch.watched = watched.into_iter().map(|(key, version)| (key, KeyVersion(version))).collect();
                 batch.notice_level = notice_level.0;
+                batch.misses = ForwardedMiss::into_map(misses);
                 let encode =
                     |CommandResult { reply, notices }| (encoded(&reply, protocol), notices.into_iter().map(ForwardedNotice).collect());
                 let encode_all = |results: Option<Vec<_>>| -> RelayedReplies { Some(results?.into_iter().map(encode).collect()) };

@@ -60,10 +60,12 @@ pub(crate) async fn watermarks(context: Arc<StoreUpkeep>) {
         context.operations.recovery.host.update_reachability();
         context.operations.sort_uses();
         let floor = context.local.stamp_floor();
+        // A hold ends only once its fill is in the log, so it is read before the head.
+        let held = context.watermarks.held_at().map_or(floor, |held| held.min(floor));
         // A merge can log an eviction (C2), and its caller may have stopped waiting.
         context.operations.logged(context.store.stats().last_sequence);
         let head = *context.operations.head.borrow();
-        frontier.checkpoint(floor, head);
+        frontier.checkpoint(held, head);
         context.watermarks.with_horizon(|horizon| {
             horizon.hear(context.local.id(), ReportedWatermarks { sent_through: floor, stable_through: Hlc::ZERO })
         });
@@ -219,7 +221,7 @@ fn to_drop(context: &StoreUpkeep, slot: Slot, entries: &[Entry], now: WallMicros
         let (gone, is_final) = match is_spent.filter(|_| entry.kind != Kind::Value) {
             Some(is_spent) => (is_spent, horizon.may_forget(record.version)),
             None => {
-                let left = context.local.flushes.apply(&entry.ns, record.clone());
+                let left = context.local.flushes.after_flush(&entry.ns, record.clone());
                 (matches!(left.state, State::Tombstone) || !left.is_visible(now, skew_ms), left.version.hlc <= settled)
             }
         };

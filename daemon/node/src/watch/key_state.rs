@@ -142,8 +142,11 @@ impl WatchService {
     fn observed(&self, ns: &Namespace, record: Record, noted: &ChangeRecord) -> Option<ObservedState> {
         // Dropping a string's bytes is logged at a later time than its version's.
         let is_announced = lacks_bytes(&record) && noted.at == noted.version.hlc;
-        let state =
-            ObservedState::of_record(self.local.flushes.apply(ns, record), self.local.now(), self.local.options.clock.ahead_ms_max)?;
+        let state = ObservedState::of_record(
+            self.local.flushes.apply(ns, noted.key.as_bytes(), record),
+            self.local.now(),
+            self.local.options.clock.ahead_ms_max,
+        )?;
         Some(ObservedState { is_announced: is_announced && state.is_eviction, ..state })
     }
 

@@ -216,7 +216,7 @@ impl WatchService {
                 && entry.record.state != State::Tombstone
                 // A deleted object has this deadline.
                 && entry.record.expires_at() != Some(WallMicros(0))
-                && !self.local.flushes.apply(&entry.ns, entry.record.clone()).is_visible(now, skew_ms)
+                && !self.local.flushes.after_flush(&entry.ns, entry.record.clone()).is_visible(now, skew_ms)
                 && view.namespace(&entry.ns).is_some_and(|spec| view.reads_here(spec, slot))
         };
         let noted =

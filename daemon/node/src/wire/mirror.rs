@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone_ident::{Key, Kind, Namespace, Region, Version, WallMicros};
+use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, Region, Version, WallMicros};
+use isochrone_replica::Session;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
@@ -96,7 +97,7 @@ macro_rules! unchanged {
 }
 
 unchanged!(bool, i64, u64, u128, usize, String, Arc<str>, Cow<'static, str>, Bytes, Duration);
-unchanged!(Key, Kind, Namespace, Region, Version, WallMicros);
+unchanged!(Hlc, Key, Kind, Namespace, NodeId, Region, Session, Version, WallMicros);
 
 /// A deadline travels as the milliseconds that are left, because daemons share no monotonic clock.
 impl Mirrored for Instant {
@@ -124,14 +125,14 @@ impl<T: Mirrored> Mirrored for Option<T> {
 }
 
 impl<T: Mirrored> Mirrored for Box<T> {
-    type Wire = T::Wire;
+    type Wire = Box<T::Wire>;
 
-    fn into_wire(self) -> T::Wire {
-        T::into_wire(*self)
+    fn into_wire(self) -> Self::Wire {
+        Box::new(T::into_wire(*self))
     }
 
-    fn from_wire(wire: T::Wire) -> Self {
-        Self::new(T::from_wire(wire))
+    fn from_wire(wire: Self::Wire) -> Self {
+        Self::new(T::from_wire(*wire))
     }
 }
 

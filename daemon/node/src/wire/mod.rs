@@ -120,6 +120,10 @@ pub(crate) const STRONG_MOVE: ServiceId = ServiceId(65);
 pub(crate) const RELAY: ServiceId = ServiceId(66);
 /// The same for Redis commands.
 pub(crate) const RELAY_REDIS: ServiceId = ServiceId(67);
+/// The same for fills, which also go to their coordinator (F1).
+pub(crate) const RELAY_FILL: ServiceId = ServiceId(68);
+/// Invalidations by tag and prefix, and how far the receiver has swept (F5). Since cluster format 8.
+pub(crate) const INVALIDATIONS: ServiceId = ServiceId(69);
 
 /// Watermarks that hold for every receiver: of one member, or the minimum of several.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,32 +2,14 @@
 
 use std::sync::Arc;
 
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::HeaderMap;
+pub(crate) use isochrone_http::tag_headers::TAG_BYTES_MAX;
+pub use isochrone_http::tag_headers::typo3_tag;
+use isochrone_http::tag_headers::{implied_tags, listed_tags, remove_tag_headers};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The most tags of a response. One with more is not stored, because a purge could miss it.
 pub(crate) const TAGS_MAX: usize = 10_000;
-/// Longer tags are ignored.
-pub(crate) const TAG_BYTES_MAX: usize = 10 << 10;
-
-/// The headers that list tags. Some separate them by spaces, some by commas, and `Cache-Groups` has them in quotes (RFC 9875): no tag contains any of these.
-const TAG_HEADERS: [HeaderName; 10] = [
-    HeaderName::from_static("surrogate-key"),
-    HeaderName::from_static("xkey"),
-    CLOUDFLARE_TAGS,
-    HeaderName::from_static("cache-tags"),
-    HeaderName::from_static("cache-groups"),
-    HeaderName::from_static("purge-cache-tags"),
-    HeaderName::from_static("x-cache-tags"),
-    HeaderName::from_static("x-drupal-cache-tags"),
-    HeaderName::from_static("x-magento-tags"),
-    HeaderName::from_static("x-tags"),
-];
-/// Cloudflare ignores letter case in these tags, so they also count in lower case.
-const CLOUDFLARE_TAGS: HeaderName = HeaderName::from_static("cache-tag");
-/// TYPO3's headers: the id of a page, and its site.
-const TYPO3_PAGE: HeaderName = HeaderName::from_static("typo3-pid");
-const TYPO3_SITE: HeaderName = HeaderName::from_static("typo3-sitename");
 
 /// The hash of a tag from `Surrogate-Key`, `Cache-Tag` or a similar header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
@@ -45,28 +27,11 @@ impl Tag {
     }
 }
 
-/// The tag for a purge with `Varnish-Ban-TYPO3-Pid` and optionally `Varnish-Ban-TYPO3-Sitename`. A response has both forms.
-#[must_use]
-pub fn typo3_tag(page: &str, site: Option<&str>) -> String {
-    format!("typo3:{}:{}", site.unwrap_or_default().trim(), page.trim())
-}
-
 /// Removes the tag headers from a response and returns the tags. Clients do not get them.
 pub fn take_tags(headers: &mut HeaderMap) -> Arc<[Tag]> {
-    let capitalised = words(headers, &CLOUDFLARE_TAGS).filter(|word| word.iter().any(u8::is_ascii_uppercase));
-    let lower_case: Vec<_> = capitalised.take(TAGS_MAX).map(|word| Tag(xxh3_64(&word.to_ascii_lowercase()))).collect();
-    let mut tags = Vec::new();
-    for name in TAG_HEADERS {
-        tags.extend(words(headers, &name).take(TAGS_MAX - tags.len()).map(|word| Tag(xxh3_64(word))));
-        headers.remove(&name);
-    }
-    tags.extend(lower_case);
-    let site = headers.remove(TYPO3_SITE);
-    let page = headers.remove(TYPO3_PAGE);
-    if let Some(page) = page.as_ref().and_then(text) {
-        tags.push(Tag::new(&typo3_tag(page, None)));
-        tags.extend(site.as_ref().and_then(text).map(|site| Tag::new(&typo3_tag(page, Some(site)))));
-    }
+    let mut tags = Vec::from_iter(listed_tags(headers).take(TAGS_MAX).map(|tag| Tag(xxh3_64(tag))));
+    tags.extend(implied_tags(headers).take(TAGS_MAX).map(|tag| Tag(xxh3_64(&tag))));
+    remove_tag_headers(headers);
     tags.sort_unstable();
     tags.dedup();
     if tags.is_empty() { Arc::default() } else { tags.into() }
@@ -74,7 +39,7 @@ pub fn take_tags(headers: &mut HeaderMap) -> Arc<[Tag]> {
 
 /// Whether a response has more than [`TAGS_MAX`] tags.
 pub(crate) fn has_too_many_tags(headers: &HeaderMap) -> bool {
-    TAG_HEADERS.iter().flat_map(|name| words(headers, name)).nth(TAGS_MAX).is_some()
+    listed_tags(headers).nth(TAGS_MAX).is_some()
 }
 
 /// Merges the tags of a 304 into the stored ones. If that makes too many, only the newer ones are kept.
@@ -85,17 +50,10 @@ pub(crate) fn joined_tags(older: &[Tag], newer: Arc<[Tag]>) -> Arc<[Tag]> {
     if tags.len() > TAGS_MAX.max(older.len()) { newer } else { tags.into() }
 }
 
-fn words<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a [u8]> + use<'a> {
-    let words = headers.get_all(name).into_iter().flat_map(|line| line.as_bytes().split(|byte| matches!(byte, b' ' | b'\t' | b',' | b'"')));
-    words.filter(|word| !word.is_empty() && word.len() <= TAG_BYTES_MAX)
-}
-
-fn text(value: &HeaderValue) -> Option<&str> {
-    value.to_str().ok()
-}
-
 #[cfg(test)]
 mod tests {
+    use http::HeaderName;
+
     use super::*;
 
     fn tags(headers: &[(&'static str, &str)]) -> (Arc<[Tag]>, HeaderMap) {

@@ -40,7 +40,8 @@ impl ObjectChanges {
         } else {
             object.elements.oldest().map(|(dot, item)| (dot, Some((item.kind as u8, item.name.clone()))))?
         };
-        if dot.at > since {
+        let logged_at = if object.has_string() { object.string_logged_at() } else { dot.at };
+        if logged_at > since {
             return None;
         }
         let part = Arc::new(Typed::of_object(object.changes_since(node, since)));

@@ -5,7 +5,8 @@
 //!   body     mask of parts, created, [base], [string], [expiry], [settled], [writers], [counter], [number of elements, each: kind, name, element]
 //!            since cluster format 4: [second mask, [seen expiry], [latest delete], [received], [a time that only 0.5.0 writes]]
 //!            since cluster format 8, the second mask also says whether the base is an eviction, and whether the string is remote,
-//!            and [evictors] comes last
+//!            and [evictors], [cache options] come last
+//!   options  number of tags, each: 8 bytes; stale window; time of the fill or 0; latest deadline or 0
 //!   element  twice the number of writes, plus 1 if it has runs
 //!            each write: dot, [removed at], [position], value
 //!            [number of runs, each: start, total, [removed total, removed at], [result]]
@@ -14,9 +15,12 @@
 //! Numbers are LEB128. A time is 0, or one more than its distance below the latest time. A dot is a time and a number: two flags for the
 //! optional parts that follow, below an index into the nodes so far, which start with the latest. A new node is followed by its 16 bytes.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use isochrone_ident::{Hlc, Incarnation, NodeId, Version, WallMicros};
 
+use super::cached_value::{CacheOptions, TagHash};
 use super::collection::CollectionKind;
 use super::element::{Dot, Element, FieldWrite, Run, Total};
 use super::{Expiry, NodeTimes, RedisObject};
@@ -87,6 +91,16 @@ impl Encoder<'_> {
         for &(node, at) in writers {
             self.dot(Dot { at, node }, NO_FLAGS);
         }
+    }
+
+    fn cache_options(&mut self, options: &CacheOptions) {
+        self.count(options.tags.len());
+        for tag in &options.tags {
+            self.output.extend_from_slice(&tag.0.to_le_bytes());
+        }
+        self.number(options.stale_window_ms);
+        self.time(options.filled_at.unwrap_or_default());
+        self.number(options.deadline_max.map_or(0, |at| at.0));
     }
 
     fn signed(&mut self, number: i128) {
@@ -237,6 +251,17 @@ impl<'a> Decoder<'a> {
         Some(Live { value, content_type, expires_at: None })
     }
 
+    fn cache_options(&mut self) -> Option<Arc<CacheOptions>> {
+        let length = self.number::<usize>()?.checked_mul(size_of::<TagHash>())?;
+        let (tags, _) = self.input.split_off(..length)?.as_chunks();
+        Some(Arc::new(CacheOptions {
+            tags: tags.iter().map(|bytes| TagHash(u64::from_le_bytes(*bytes))).collect(),
+            stale_window_ms: self.number()?,
+            filled_at: Some(self.time()?).filter(|at| *at != Hlc::ZERO),
+            deadline_max: Some(WallMicros(self.number()?)).filter(|at| at.0 != 0),
+        }))
+    }
+
     fn expiry(&mut self) -> Option<Expiry> {
         let (set, [has_deadline, _]) = self.dot()?;
         Some(Expiry { set, deadline: self.part(has_deadline, |decoder| Some(Some(WallMicros(decoder.number()?))))? })
@@ -258,8 +283,8 @@ pub(super) fn decode_element(input: &[u8], nodes: Vec<NodeId>) -> Option<Element
     decoder.input.is_empty().then_some(element)
 }
 
-fn mask_of(parts: &[bool]) -> u8 {
-    parts.iter().rfold(0, |mask, is_present| mask << 1 | u8::from(*is_present))
+fn mask_of(parts: &[bool]) -> u16 {
+    parts.iter().rfold(0, |mask, is_present| mask << 1 | u16::from(*is_present))
 }
 
 /// The only run of a counter that one node has created and incremented by integers.
@@ -367,8 +392,8 @@ impl RedisObject {
         }
     }
 
-    fn second_mask(&self) -> u8 {
-        let Self { seen_expiry, deletion, is_evicted, is_remote, evictors, .. } = self;
+    fn second_mask(&self) -> u16 {
+        let Self { seen_expiry, deletion, is_evicted, is_remote, evictors, cache_options, .. } = self;
         let has_received = !deletion.received.is_empty();
         mask_of(&[
             seen_expiry.is_some(),
@@ -379,6 +404,7 @@ impl RedisObject {
             *is_evicted,
             *is_remote,
             !evictors.is_empty(),
+            cache_options.is_some(),
         ])
     }
 
@@ -396,11 +422,14 @@ impl RedisObject {
         if !self.evictors.is_empty() {
             encoder.writers(&self.evictors);
         }
+        if let Some(options) = &self.cache_options {
+            encoder.cache_options(options);
+        }
     }
 
     fn decode_format_4(&mut self, decoder: &mut Decoder<'_>) -> Option<()> {
-        let mask = decoder.number::<u8>().filter(|mask| *mask != 0)?;
-        let [has_expiry, has_delete, has_received, has_loss, is_stub, is_evicted, is_remote, has_evictors] =
+        let mask = decoder.number::<u16>().filter(|mask| (1..1 << 9).contains(mask))?;
+        let [has_expiry, has_delete, has_received, has_loss, is_stub, is_evicted, is_remote, has_evictors, has_options] =
             std::array::from_fn(|bit| mask >> bit & 1 != 0);
         self.seen_expiry = decoder.part(has_expiry, |decoder| decoder.expiry().map(Some))?;
         self.deletion.latest = decoder.part(has_delete, |decoder| decoder.dot().map(|(dot, _)| Some(dot)))?;
@@ -409,6 +438,7 @@ impl RedisObject {
         self.is_remote = is_remote && self.string.is_none();
         decoder.part(has_loss, Decoder::time)?;
         self.evictors = NodeTimes::from_slice(&decoder.part(has_evictors, Decoder::writers)?);
+        self.cache_options = decoder.part(has_options, |decoder| decoder.cache_options().map(Some))?;
         // Release 0.5.0 has a stub for writes that it has lost. It counts as a delete of them.
         if is_stub && self.base.hlc < decoder.latest.at {
             self.reset_to(super::after(decoder.latest.at));

@@ -9,6 +9,11 @@ impl RedisObject {
         Self { is_evicted: true, evictors: [(made.node, made.hlc)].into(), ..Self::begun_after(named) }
     }
 
+    /// Like an eviction that no node has made, for a reader that knows of an invalidation (F5).
+    pub(crate) fn invalidation(named: Hlc) -> Self {
+        Self { is_evicted: true, ..Self::begun_after(named) }
+    }
+
     pub(crate) fn begun_after(time: Hlc) -> Self {
         Self { base: after(time), ..Self::default() }
     }
@@ -22,7 +27,7 @@ impl RedisObject {
         if self.evictors.is_empty() {
             return None;
         }
-        let is_plain_write = self.writers[..] == [(self.base.node, self.base.hlc)] && !self.is_remote;
+        let is_plain_write = self.writers[..] == [(self.base.node, self.base.hlc)] && !self.is_remote && self.cache_options.is_none();
         Some(if is_plain_write { self.base } else { self.version_with(&[]) })
     }
 

@@ -10,6 +10,7 @@
 //! keeps the later of two corresponding parts. So any subset of an object is also an object, and updates can arrive in any order.
 //! Everything before the base is discarded, which is how a `SET` or `DEL` resets a key without knowing its contents.
 
+pub(crate) mod cached_value;
 pub(crate) mod changes;
 mod codec;
 mod collection;
@@ -23,6 +24,7 @@ pub(crate) mod outdated;
 mod parts;
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use isochrone_ident::{Hlc, Incarnation, NodeId, Version, WallMicros};
@@ -32,6 +34,7 @@ pub use collection::CollectionKind;
 pub use edit::{Edit, EditStamp};
 pub use element::Addend;
 
+use self::cached_value::{CacheOptions, TagHash};
 use self::deletion::Deletion;
 use self::element::{Dot, Element, FieldWrite};
 use self::elements::Elements;
@@ -104,6 +107,8 @@ pub struct RedisObject {
     is_evicted: bool,
     /// Whether the base wrote a string whose bytes are not here (C8).
     is_remote: bool,
+    /// They belong to the base, and stay until a later one replaces it.
+    cache_options: Option<Arc<CacheOptions>>,
 }
 
 impl RedisObject {
@@ -149,6 +154,7 @@ impl RedisObject {
         // A write can have the very time of an eviction's base, and would then add no closeness.
         let survivors = if evictors.is_empty() { 0 } else { self.writers.len() as u64 };
         let progress = changes().fold(others + survivors, |sum, (_, at)| sum.saturating_add(closeness(*at)));
+        let progress = progress.saturating_sub(self.fill_version_offset());
         Version { hlc: latest.at, node: latest.node, incarnation: Incarnation(OBJECT_BIT | progress.min(OBJECT_BIT - 1)) }
     }
 
@@ -184,6 +190,7 @@ impl RedisObject {
         let cut = Dot::of(base);
         self.base = base;
         self.is_evicted = false;
+        self.cache_options = None;
         self.drop_string();
         self.expiry = self.expiry.filter(|expiry| expiry.set >= cut);
         self.seen_expiry = self.seen_expiry.filter(|expiry| expiry.set >= cut);
@@ -213,6 +220,9 @@ impl RedisObject {
         if self.string.is_none() {
             self.string.clone_from(&other.string);
         }
+        if self.cache_options.is_none() {
+            self.cache_options.clone_from(&other.cache_options);
+        }
         self.is_remote = self.string.is_none() && (self.is_remote || other.is_remote);
         self.expiry = self.expiry.max(other.expiry);
         self.seen_expiry = self.seen_expiry.max(other.seen_expiry);
@@ -232,6 +242,11 @@ impl RedisObject {
     /// This cannot be decided in a merge, because an extension of the deadline may still arrive.
     #[must_use]
     pub fn effective(&self) -> Cow<'_, Self> {
+        if self.is_fill_outdated() {
+            let mut object = self.clone();
+            object.reset_to(after(self.base.hlc));
+            return Cow::Owned(object.effective().into_owned());
+        }
         match self.active_expiry() {
             Some(Expiry { set, deadline: Some(deadline) }) if self.created.wall() > deadline && self.created > set.at => {
                 let mut object = self.clone();
@@ -252,7 +267,7 @@ impl RedisObject {
     fn active_expiry(&self) -> Option<Expiry> {
         if let Some(expiry) = self.expiry {
             let is_of_deleted_key = self.deletion.latest.is_some_and(|deleted| expiry.set < deleted && deleted.at < self.created);
-            return if is_of_deleted_key { None } else { Some(expiry) };
+            return if is_of_deleted_key { None } else { Some(self.capped(expiry)) };
         }
         let seen = self.seen_expiry?;
         let was_created_again = self.created > Hlc::ZERO || self.oldest() == Some(Dot::of(self.base));
@@ -340,12 +355,13 @@ impl RedisObject {
     pub fn changes_since(&self, node: NodeId, since: Hlc) -> Self {
         let Some(latest) = self.latest_of(node) else { return self.clone() };
         Self {
-            string: self.string.clone().filter(|_| self.base.hlc > since),
+            string: self.string.clone().filter(|_| self.string_logged_at() > since),
             counter: self.counter.clone(),
             elements: self.elements.changed_since(since),
             writers: smallvec![(node, latest)],
             evictors: self.evictors.clone(),
             deletion: self.deletion.clone(),
+            cache_options: self.cache_options.clone(),
             ..*self
         }
     }
@@ -365,6 +381,7 @@ impl RedisObject {
         FIXED_BYTES
             + WRITER_BYTES * (self.writers.len() + self.evictors.len() + self.deletion.received.len())
             + string
+            + self.cache_options.as_ref().map_or(0, |options| FIXED_BYTES + size_of::<TagHash>() * options.tags.len())
             + self.counter.bytes()
             + self.elements.bytes()
     }

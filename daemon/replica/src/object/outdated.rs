@@ -2,7 +2,8 @@
 
 use isochrone_ident::Hlc;
 
-use super::element::Element;
+use super::cached_value::is_fill_base;
+use super::element::{Dot, Element};
 use super::elements::Elements;
 use super::{Expiry, RedisObject};
 use crate::Record;
@@ -17,7 +18,9 @@ pub fn without_outdated_parts(held: &Record, source: Option<&Record>, complete_t
     let current_parts = |own: &Element, theirs: Option<&Element>| {
         own.filtered(|dot, is_live| !is_live || dot.at > through || theirs.is_some_and(|theirs| theirs.dots().any(|known| known == dot)))
     };
-    let current_expiry = |own: Option<Expiry>, theirs| if own.is_some_and(|expiry| expiry.set.at <= through) { theirs } else { own };
+    // A fill's expiry is dated back with it, so the source may not have it yet.
+    let is_settled = |expiry: Expiry| expiry.set.at <= through && !(is_fill_base(object.base) && expiry.set == Dot::of(object.base));
+    let current_expiry = |own: Option<Expiry>, theirs| if own.is_some_and(is_settled) { theirs } else { own };
     let mut current = RedisObject {
         counter: current_parts(&object.counter, Some(&source.counter)),
         elements: Elements::default(),
@@ -32,7 +35,7 @@ pub fn without_outdated_parts(held: &Record, source: Option<&Record>, complete_t
         }
     });
     current.elements.prune(current.settled);
-    if object.base.hlc <= through && object.base != source.base {
+    if object.string_logged_at() <= through && object.base != source.base {
         current.drop_string();
     }
     (current != *object).then(|| Record::of_object(current).caused_by(held.causes.clone()))

@@ -9,6 +9,7 @@ mod fixtures;
 mod hazards;
 mod histories;
 mod hostile;
+mod invalidations;
 mod lives;
 mod model;
 mod objects;

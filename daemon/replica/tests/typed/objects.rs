@@ -6,7 +6,7 @@ use std::fmt::Display;
 use bytes::Bytes;
 use isochrone_ident::{Hlc, NodeId, Version, WallMicros};
 use isochrone_replica::CollectionKind::{self, Hash, Set, SortedSet};
-use isochrone_replica::internal::{self};
+use isochrone_replica::internal::{self, CachedValue, FillOrder, TagHash};
 use isochrone_replica::{Addend, Edit, EditStamp, Live, Record, RedisObject, SettledTime};
 use proptest::prelude::*;
 
@@ -74,6 +74,17 @@ impl Replicas {
         self.records[node] = Record::live(self.issue(node), Live { value: text(value), content_type: None, expires_at: None });
     }
 
+    fn cache(&mut self, node: usize, value: i64, missed_ms_ago: Option<u64>) {
+        let fill = missed_ms_ago.map(|ms| FillOrder::new(version(self.now_ms.saturating_sub(ms).max(1), 0).hlc));
+        let live = Live { value: text(value), content_type: None, expires_at: (value > 4).then(|| self.now().plus_millis(9)) };
+        let mut cached = CachedValue { live, tags: vec![TagHash::of(&text(value))], stale_window_ms: 3, fill };
+        if let Some(order) = cached.fill.as_mut().filter(|_| value % 2 == 0) {
+            order.follow(internal::last_change(&self.records[node]));
+        }
+        let record = cached.into_record(self.issue(node), 5);
+        self.records[node] = merge(&self.records[node], &record);
+    }
+
     fn delete(&mut self, node: usize) {
         let stamp = self.stamp(node);
         let held = self.records[node].clone();
@@ -127,6 +138,7 @@ impl Replicas {
         let accepts = |wanted| !exists || kind == wanted;
         match *step {
             Step::Set(value) => self.set(node, value),
+            Step::Cache { value, missed_ms_ago } if self.is_format_4 => self.cache(node, value, missed_ms_ago),
             Step::FinishUpgrade => self.is_format_4 = true,
             Step::Delete => self.delete(node),
             Step::Flush => self.records[node] = self.records[node].clone().after_flush(self.issue(node)),
@@ -149,6 +161,11 @@ fn number(text: Option<&Bytes>) -> i64 {
 #[derive(Debug, Clone)]
 enum Step {
     Set(i64),
+    /// A tagged value, which may be a fill.
+    Cache {
+        value: i64,
+        missed_ms_ago: Option<u64>,
+    },
     FinishUpgrade,
     Delete,
     Flush,
@@ -165,6 +182,7 @@ fn history() -> impl Strategy<Value = Vec<(usize, Step)>> {
     let kind = |kinds: &[CollectionKind]| prop::sample::select(kinds.to_vec());
     let step = prop_oneof![
         1 => value.clone().prop_map(Step::Set),
+        2 => (value.clone(), prop::option::of(0..12_u64)).prop_map(|(value, missed_ms_ago)| Step::Cache { value, missed_ms_ago }),
         3 => Just(Step::FinishUpgrade),
         3 => Just(Step::Delete),
         1 => Just(Step::Flush),
@@ -281,7 +299,7 @@ proptest! {
     #[test]
     fn c4_no_merge_leaves_a_key_without_the_ttl_that_its_creators_gave_it(history in history()) {
         let mut replicas = Replicas { is_format_4: true, ..Replicas::new() };
-        for (node, step) in history.iter().filter(|(_, step)| !matches!(step, Step::Expire(_) | Step::Set(_))) {
+        for (node, step) in history.iter().filter(|(_, step)| !matches!(step, Step::Expire(_) | Step::Set(_) | Step::Cache { .. })) {
             let existed = replicas.live(*node).is_some();
             replicas.play(*node, step);
             if !existed && !matches!(step, Step::Pull(_)) {

@@ -304,7 +304,8 @@ fn apis(
     };
     let survey = DaemonSurvey::start(sources);
     let admin = Admin::with_sites(Arc::new(node.clone()) as Arc<dyn Operator>, for_sites, auth, admin_limits, render, wall);
-    let admin = admin.with_audit(services.audit.clone()).with_certificates(services.certificates.clone());
+    let admin =
+        admin.with_audit(services.audit.clone()).with_certificates(services.certificates.clone()).with_backend(Arc::new(node.clone()));
     (api.with_survey(survey.clone()), admin.with_survey(survey.clone()), survey)
 }
 

@@ -1,5 +1,6 @@
 //! The public handle to the eventual store.
 
+use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread;
@@ -274,6 +275,23 @@ impl Store {
             let fact: StoredFact<'_> =
                 unseal(key.as_str().as_bytes(), row.value()).map_err(|_| self.corrupt_value(&format!("fact {}", key.as_str())))?;
             Ok(Some(Bytes::copy_from_slice(fact.value)))
+        })
+    }
+
+    pub(crate) fn scan_facts(&self, prefix: &str) -> Result<Vec<Bytes>, ReadError> {
+        self.shared.read(|layers| {
+            let mut values = Vec::new();
+            let rows = layers.range(RowTable::Facts, (Included(prefix.as_bytes()), Unbounded)).map_err(|error| self.disk_error(&error))?;
+            for row in rows {
+                let (name, sealed) = row.map_err(|error| self.disk_error(&error))?;
+                if !name.value().starts_with(prefix.as_bytes()) {
+                    break;
+                }
+                let fact: StoredFact<'_> = unseal(name.value(), sealed.value())
+                    .map_err(|_| self.corrupt_value(&format!("fact {}", name.value().escape_ascii())))?;
+                values.push(Bytes::copy_from_slice(fact.value));
+            }
+            Ok(values)
         })
     }
 

@@ -20,6 +20,24 @@ pub enum ApiCall {
     Put(String),
     /// Deletes a value.
     Delete,
+    /// Reads a value, and asks for its fill token if there is none.
+    GetToFill,
+    /// Writes a value with a tag. A fill that has lost is no error.
+    Fill {
+        /// The value.
+        value: String,
+        /// The tag.
+        tag: String,
+        /// The fill token.
+        token: Option<String>,
+    },
+    /// Invalidates the key as a tag.
+    InvalidateTag {
+        /// Whether it fails unless all regions confirm it.
+        waits: bool,
+    },
+    /// Invalidates the key as a prefix.
+    InvalidatePrefix,
     /// Reads a map.
     GetMap,
     /// Sets these fields of a map.
@@ -37,11 +55,18 @@ pub struct ApiReply {
     pub fields: BTreeMap<String, u64>,
     /// How stale a read of a value may be.
     pub age: Option<Duration>,
+    /// The fill token.
+    pub token: Option<String>,
+}
+
+impl ApiCall {
+    /// How long a client waits for another one's fill, or for a receipt.
+    pub const WAIT: Duration = Duration::from_secs(3);
 }
 
 impl<D: Deployment> Applications<'_, D> {
     /// `None` if the request failed.
-    async fn request(&self, daemon: usize, key: &str, call: ApiCall) -> Option<ApiReply> {
+    pub(super) async fn request(&self, daemon: usize, key: &str, call: ApiCall) -> Option<ApiReply> {
         let summary = format!("{key} {:.50}", format!("{call:?}"));
         let sent_at = self.now();
         self.report.borrow_mut().commands += 1;

@@ -13,6 +13,7 @@ mod hot_keys;
 mod patterns;
 mod rounds;
 pub mod simulated;
+mod slow_database;
 mod tracking;
 
 use std::fmt;
@@ -77,6 +78,10 @@ pub struct Scale {
     pub page_bytes: usize,
     /// Whether every region gets every page, so that its hit ratio can be compared with the model's.
     pub replicates_values: bool,
+    /// Whether the clients of the slow database use fill tokens.
+    pub uses_fill_tokens: bool,
+    /// Whether they also invalidate tags and prefixes. That empties the caches of tracking clients, whose check then proves little.
+    pub invalidates: bool,
     /// The daemons' `replication.hint_age_max`.
     pub log_age: Duration,
     /// An evictable write may be lost with a daemon that crashes within this time.
@@ -128,6 +133,8 @@ pub enum Wrong {
     PartOfKey,
     /// A value that was overwritten or removed before the cluster caught up (C1, C2).
     OldValue,
+    /// A row that a slow client has stored although it had changed (F1, F5).
+    OldRow,
     /// An error, an undone logout or a lost write, although no daemon crashed (C3).
     VisibleRestart,
     /// A rate limiter without a TTL, or beyond its size (C4).

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::history::{History, Write};
 use super::hot_keys;
+use super::slow_database::RowChange;
 use super::{Deployment, Report, Scale, Wrong};
 use crate::redis::{CACHE, DATA, Reply};
 
@@ -55,6 +56,7 @@ pub struct Applications<'a, D> {
     pub(super) regions: RefCell<Vec<RegionState>>,
     /// The tagged entries, with the regions that have written or deleted each, and when.
     pub(super) tagged: RefCell<BTreeMap<String, Vec<(usize, Duration)>>>,
+    pub(super) row_changes: RefCell<Vec<RowChange>>,
     /// Whether a load balancer would send clients to each daemon.
     pub(super) is_up: Vec<Cell<bool>>,
     pub(super) in_flight: Vec<Cell<usize>>,
@@ -84,6 +86,7 @@ impl<'a, D: Deployment> Applications<'a, D> {
             history: RefCell::new(History::new(scale.cache_bytes() - hot_keys::bytes(scale.regions))),
             regions: RefCell::default(),
             tagged: RefCell::default(),
+            row_changes: RefCell::default(),
             is_up: vec![Cell::new(true); scale.daemons()],
             in_flight: vec![Cell::new(0); scale.daemons()],
             is_exact: Cell::new(true),

@@ -16,6 +16,8 @@ use super::{ApiCall, Deployment, Links, REPLICAS, Report, RoundFault, Wrong};
 use crate::redis::{CACHE, DATA};
 
 const CLIENTS_PER_REGION: usize = 6;
+/// The rows of the slow database that are in use at a time.
+const ROW_RACES: usize = 8;
 const CATCH_UP_MAX: Duration = Duration::from_secs(90);
 const POLL: Duration = Duration::from_millis(200);
 /// The model holds only pages, hashes and maps.
@@ -56,6 +58,11 @@ impl<D: Deployment> Applications<'_, D> {
                 sleep(Duration::from_millis(self.below(60) as u64)).await;
             }
         };
+        let row_client = |_| async move {
+            while !is_over.get() {
+                self.race_for_row().await;
+            }
+        };
         let inject = async {
             sleep(Duration::from_millis(500 + self.below(1000) as u64)).await;
             tracing::info!(now = ?self.now(), ?fault, daemon, "begins");
@@ -69,7 +76,8 @@ impl<D: Deployment> Applications<'_, D> {
             sleep(Duration::from_millis(self.below(1000) as u64)).await;
             is_over.set(true);
         };
-        tokio::join!(biased; inject, join_all((0..regions * CLIENTS_PER_REGION).map(client)), join_all((0..regions).map(hot_client)));
+        let clients = join_all((0..regions * CLIENTS_PER_REGION).map(client));
+        tokio::join!(biased; inject, clients, join_all((0..regions).map(hot_client)), join_all((0..ROW_RACES).map(row_client)));
         self.is_exact.set(true);
         self.verify().await;
         join_all((0..regions).map(|region| self.verify_hot_keys(region, fault, daemon))).await;
@@ -128,7 +136,7 @@ impl<D: Deployment> Applications<'_, D> {
                 self.deployment.remove(daemon).await;
                 self.allow_loss_of_durable_writes(daemon, &lost);
                 self.start(daemon).await;
-                self.history.borrow_mut().allow_loss(&lost);
+                self.allow_loss(&lost);
             }
         }
     }
@@ -184,7 +192,7 @@ impl<D: Deployment> Applications<'_, D> {
         let lost = self.kill(daemon).await;
         sleep(lasts).await;
         self.start(daemon).await;
-        self.history.borrow_mut().allow_loss(&lost);
+        self.allow_loss(&lost);
     }
 
     /// Waits until the age of their reads says that every daemon has all writes so far.
@@ -212,6 +220,7 @@ impl<D: Deployment> Applications<'_, D> {
 
     async fn verify(&self) -> Option<()> {
         self.catch_up().await?;
+        self.verify_rows().await;
         self.delete_matching().await?;
         for tag in 0..TAGS {
             self.invalidate(self.below(self.scale.regions), tag).await?;

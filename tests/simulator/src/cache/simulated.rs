@@ -25,8 +25,19 @@ const KEYS_ONLY_FILE: &str = "[[namespace]]\nname = \"cache\"\nmode = \"eventual
 ///
 /// Of each 300 seeds, the second hundred has pages whose deadline is stored apart, and the third has `replicate = "keys"` too.
 /// Every third has more regions than replicas. In every seventh, an outage exceeds what the daemons keep for an absent member.
+/// Alternate tens of seeds invalidate tags and prefixes.
 #[must_use]
 pub fn run(seed: u64, mutation: Option<Mutation>) -> (Report, u64) {
+    run_clients(seed, mutation, true)
+}
+
+/// Runs a seed whose clients refill the cache with plain writes.
+#[must_use]
+pub fn run_without_fill_tokens(seed: u64) -> Report {
+    run_clients(seed, None, false).0
+}
+
+fn run_clients(seed: u64, mutation: Option<Mutation>, uses_fill_tokens: bool) -> (Report, u64) {
     let hundred = seed / 100 % 3;
     let replicates_values = hundred < 2;
     let page_kb = if hundred == 0 { 1 } else { 3 };
@@ -58,6 +69,8 @@ pub fn run(seed: u64, mutation: Option<Mutation>) -> (Report, u64) {
                 is_within_bounds,
                 page_bytes: 1000 * page_kb,
                 replicates_values,
+                uses_fill_tokens,
+                invalidates: seed / 10 % 2 == 1,
                 log_age: LOG_AGE,
                 loss_window: Duration::from_millis(150),
             };

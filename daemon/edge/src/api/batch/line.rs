@@ -18,10 +18,10 @@ use tokio::time::Instant;
 
 use super::large_value::LARGE_BYTES;
 use super::time_budget::TimeBudget;
-use crate::api::read::ParsedRead;
+use crate::api::read::{ParsedRead, is_stale};
 use crate::api::typed::ParsedChange;
 use crate::api::write::{ParsedWrite, preconditions_in};
-use crate::api::{Api, cache_namespace, datum, effective_level, update};
+use crate::api::{Api, cache_namespace, coding, datum, effective_level, update};
 use crate::headers;
 use crate::json;
 use crate::problem::{ApiProblem, Kind};
@@ -123,6 +123,10 @@ impl LineRequest {
         key.map(|key| identity.scope_key(key)).map_err(|e| ApiProblem::malformed(e.to_string()))
     }
 
+    pub(super) fn is_get(&self) -> bool {
+        self.op == LineOp::Get
+    }
+
     /// The line's key, whether it was given as text or as base64.
     pub(super) fn line_key(&self) -> LineKey {
         let key = self.key().map_or_else(|_| Vec::new(), |key| key.as_bytes().to_vec());
@@ -169,6 +173,12 @@ pub(super) struct LineResult {
     #[serde(skip_serializing_if = "Option::is_none")]
     etag: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    content_type: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_encoding: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    stale: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
     text: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     base64: Option<String>,
@@ -187,6 +197,12 @@ pub(super) struct LineResult {
 impl LineResult {
     fn of(status: u16, etag: Option<String>, receipt: Receipt) -> Self {
         Self { status, etag, session: receipt.session, ..Self::default() }
+    }
+
+    /// The size of its value.
+    pub(super) fn value_bytes(&self) -> usize {
+        let encoded = [&self.text, &self.base64].into_iter().flatten().map(String::len).sum::<usize>();
+        encoded + self.large.as_ref().map_or(0, Bytes::len) + self.body.as_ref().map_or(0, |body| body.get().len())
     }
 
     /// Replaces a value that cannot be sent with a problem.
@@ -265,7 +281,9 @@ impl LineWorker {
         if preconditions.if_none_match.is_some_and(|matcher| matcher.matches(Some(&object.version))) {
             return Ok(LineResult::of(304, etag, served.receipt));
         }
-        let result = LineResult::of(200, etag, served.receipt);
+        let stale = object.expires_at.is_some_and(|at| is_stale(at, &served.receipt, self.api.now()));
+        let (content_type, content_encoding) = coding::owned_parts(object.content_type.as_deref());
+        let result = LineResult { content_type, content_encoding, stale, ..LineResult::of(200, etag, served.receipt) };
         if object.value.len() >= LARGE_BYTES {
             return Ok(LineResult { large: Some(object.value), ..result });
         }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use foldhash::SharedSeed;
 use foldhash::quality::SeedableRandomState;
 use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, Slot, Version, lock};
+use isochrone_replica::internal::replaces_through;
 use isochrone_replica::{CopyTicket, KeyHash, Record, Session, copy_age_ms, may_serve};
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
@@ -116,7 +117,7 @@ impl ReadPath {
         self.copies.cache.begin_use();
         let name = CopiedKey { ns, kind: Kind::Value, key: key.as_bytes() };
         let confirmation_due = Instant::now() + self.local.mesh.hedge_after(nearest) + COMMITS_TIME;
-        self.copies.recent.insert(&name, key, Some(record.clone()), record.version.hlc, confirmation_due);
+        self.copies.recent.insert(&name, key, Some(record.clone()), replaces_through(record), confirmation_due);
     }
 
     /// This daemon's latest write of a key, until a replica's confirmation has arrived or is overdue.

@@ -74,6 +74,11 @@ impl ReadPath {
         }
     }
 
+    /// The record of a copy, even if that may not be served.
+    pub(crate) fn copied_record(&self, name: &CopiedKey<'_>) -> Option<Record> {
+        self.copies.cache.copy_of(name)?.record.clone()
+    }
+
     /// The fallback when no replica is reachable: returns the copy with its growing age, if the namespace and the session allow it.
     ///
     /// # Errors
