@@ -16,7 +16,7 @@
 //! Each module's documentation says what it measures and how it is timed: [`ready`], [`import`], [`visible`], [`read`], [`kill`], [`heal`],
 //! [`diverge`], [`copies`], [`sessions`], [`durable`], [`memory`], [`million`], [`wan`], [`locks`], [`strong`], [`gap`], [`contend`],
 //! [`transfers`], [`replicate`], [`moving`], [`forget`], [`watch`], [`overload`], [`mix`], [`servers`], [`proxy`], [`apply`], [`idle`],
-//! [`steady`]. All have options for counts and durations, so short runs are possible (`--help`).
+//! [`steady`], [`cache_aside`]. All have options for counts and durations, so short runs are possible (`--help`).
 //!
 //! [`report`] runs a selection of them, and writes the manual's figures. It is the only one whose exit code shows a failure.
 //!
@@ -34,6 +34,7 @@ pub mod apply;
 pub mod backup;
 pub mod bare;
 pub mod batch;
+pub mod cache_aside;
 pub mod cluster;
 pub mod contend;
 pub mod copies;

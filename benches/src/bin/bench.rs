@@ -51,6 +51,8 @@ enum Benchmark {
     Copies(copies::CopiesArgs),
     /// First reads and majority reads on nine regions, compared with a plain ring and the best three regions.
     Placement(benches::placement::PlacementArgs),
+    /// The database reads of a stampede with and without fill tokens, and the cost of reading a tagged value.
+    CacheAside(benches::cache_aside::CacheAsideArgs),
     /// The cost of a session token, in bytes and in latency.
     Sessions(sessions::SessionsArgs),
     /// Bytes per key in memory and on disk, compared with Redis.
@@ -115,7 +117,7 @@ enum Benchmark {
 }
 
 /// The command lines of `all --short`. A full run uses each benchmark's defaults instead, except for those in [`LONG`].
-const SHORT: [&[&str]; 34] = [
+const SHORT: [&[&str]; 35] = [
     &["ready", "--runs", "1"],
     &["read", "--seconds", "2", "--unpaced-seconds", "1"],
     &["visible", "--writes", "20"],
@@ -126,6 +128,7 @@ const SHORT: [&[&str]; 34] = [
     &["diverge", "--keys", "5000", "--divergent", "100", "--hint-seconds", "5", "--after-seconds", "5"],
     &["copies", "--writes", "30"],
     &["placement", "--keys", "30", "--only-even"],
+    &["cache-aside", "--clients", "30", "--rounds", "1", "--seconds", "1"],
     &["sessions", "--writes", "10", "--rounds", "5"],
     &["durable", "--rounds", "1", "--seconds", "2"],
     &["memory", "--keys", "5000"],
@@ -173,6 +176,7 @@ fn measure(setup: &Setup, benchmark: &Benchmark) -> Result<(), Failure> {
         Benchmark::Backup(args) => benches::backup::run(setup, args),
         Benchmark::Million(args) => million::run(setup, *args),
         Benchmark::Placement(args) => benches::placement::run(setup, *args),
+        Benchmark::CacheAside(args) => benches::cache_aside::run(setup, *args),
         Benchmark::Heal(args) => heal::run(setup, args),
         Benchmark::Diverge(args) => diverge::run(setup, args),
         Benchmark::Copies(args) => copies::run(setup, *args),
