@@ -173,6 +173,7 @@ mod tests {
         };
         assert_eq!(level("namespace = 'data'"), Some(5));
         assert_eq!(level("namespace = 'data'\nchannels = 'cache'"), Some(10));
+        assert_eq!(level("namespace = 'cache'\nfill_guard = '10s'"), Some(10));
         assert_eq!(level("namespace = 'isochrone-db15'"), Some(10));
     }
 
@@ -200,6 +201,7 @@ mod tests {
             ("[[redis_database]]\nnumber = 0\nnamespace = 'nope'".to_owned(), "no such namespace"),
             ("[[redis_database]]\nnumber = 0\nnamespace = 'isochrone-db16'".to_owned(), "no such namespace"),
             ("[[redis_database]]\nnumber = 0\nnamespace = 'data'\nchannels = 'nope'".to_owned(), "whose channels it shares"),
+            ("[[redis_database]]\nnumber = 0\nnamespace = 'data'\nfill_guard = '10s'".to_owned(), "must be evictable"),
             ("[[redis_database]]\nnumber = 0\nnamespace = 'strong'\nstrong_keys = ['a*']".to_owned(), "strong already"),
             (
                 "[[redis_database]]\nnumber = 0\nnamespace = 'data'\nstrong_keys = ['a*']\nstrong_namespace = 'cache'".to_owned(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use http::Method;
-use isochrone_node::Mutation;
+use isochrone_node::{Mutation, NodeOptions};
 use isochrone_simulator::cache::{Wrong, simulated};
 use isochrone_simulator::shape::Shape;
 use serde_json::json;
@@ -105,6 +105,26 @@ fn f1_a_slow_fill_loses_to_a_delete_or_a_write_in_any_region_and_stays_in_its_re
                 assert_eq!(serving(&s, key, "old").await, 0, "{key}, partitioned: {is_partitioned}");
                 assert_eq!(serving(&s, key, "new").await, if writes { DAEMONS } else { 0 });
             }
+        }
+    });
+}
+
+/// The deleter is no replica, and has trimmed its log. The replicas must pull its delete although their own state is the later one.
+#[test]
+fn f1_a_fill_loses_to_a_delete_after_a_partition_that_outlasts_the_log() {
+    let short_log = |options: &mut NodeOptions| options.hints.age_max = Duration::from_secs(3);
+    ten_daemons(Plan { tune: Some(short_log), ..scripted(None) }, async |s| {
+        for ns in ["cache", "data"] {
+            let [_, key] = near_and_far_keys(&s, ns, 4).await;
+            let token = s.fill_token(0, &key).await;
+            cut_region(&s, 4, true);
+            s.delete(4, &key).await;
+            pause(1_000).await;
+            assert_eq!(fill(&s, 0, &key, &token, "old").await, 204);
+            pause(15_000).await;
+            cut_region(&s, 4, false);
+            pause(15_000).await;
+            assert_eq!(serving(&s, &key, "old").await, 0, "{key}");
         }
     });
 }

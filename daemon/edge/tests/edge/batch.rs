@@ -44,6 +44,15 @@ async fn each_line_gets_its_result_in_order() {
 }
 
 #[tokio::test]
+async fn a_get_has_the_type_and_the_encoding_of_its_value() {
+    let client = Client::new();
+    let headers = [("content-type", "application/json"), ("content-encoding", "gzip")];
+    assert_eq!(client.send("PUT", "/v1/kv/data/a", &headers, "compressed".to_owned()).await.status, 204);
+    let result = batch(&client, r#"{"op":"get","ns":"data","key":"a"}"#).await.remove(0);
+    assert_eq!((&result["content_type"], &result["content_encoding"]), (&json!("application/json"), &json!("gzip")));
+}
+
+#[tokio::test]
 async fn one_bad_line_fails_alone() {
     let client = Client::new();
     let bad = [

@@ -107,6 +107,18 @@ fn the_proxies_are_one_cache(dev: &Dev, state: &Path) {
     until_within("no region has the page", TIMEOUT, || regions_with(2, &["why", page], "variants", Value::Array(Vec::new())) == 3);
 }
 
+fn a_purge_of_a_namespace_reaches_all_regions(dev: &Dev, state: &Path) {
+    let has_key = |region, key| run(&["get", key, "--url", &dev.region(region, "http")], state).status.success();
+    for key in ["cache/user:1", "cache/other"] {
+        assert!(run(&["put", key, "value", "--url", &dev.region(0, "http")], state).status.success());
+        until_within("the key has arrived", TIMEOUT, || has_key(2, key));
+    }
+    let purge = |namespace| run(&["purge", "--namespace", namespace, "--prefix", "user:", "--admin-url", &dev.region(1, "admin")], state);
+    until_within("all regions confirm", TIMEOUT, || String::from_utf8_lossy(&purge("cache").stdout).contains("in 3 of 3 regions"));
+    assert!((0..3).all(|region| !has_key(region, "cache/user:1")) && has_key(2, "cache/other"));
+    assert!(String::from_utf8_lossy(&purge("data").stderr).contains("evictable"));
+}
+
 #[test]
 fn three_regions_replicate_writes_and_survive_the_loss_of_one() {
     let scratch = tempfile::tempdir().expect("a directory");
@@ -121,6 +133,7 @@ fn three_regions_replicate_writes_and_survive_the_loss_of_one() {
     assert!(!second.status.success() && printed.contains(&format!("process {}", dev.process.id())), "{printed}");
 
     the_proxies_are_one_cache(&dev, &state);
+    a_purge_of_a_namespace_reaches_all_regions(&dev, &state);
 
     // Files imported through one region are identical in another.
     let files = scratch.path().join("files");

@@ -11,7 +11,7 @@ use isochrone_replica::{Differing, Item, Sequence, Verdict};
 use isochrone_store::internal::ReplicaStore;
 use isochrone_store::parse_item_name;
 
-use super::compare::{PeerComparison, RepairTally, UNEXPECTED_RESPONSE};
+use super::compare::{PeerComparison, RepairTally, UNEXPECTED_RESPONSE, may_lack_earlier_write};
 use super::messages::{CompareQuery, CompareResponse};
 use super::pull::{KeyToPull, PullSource};
 use crate::cluster::view::ClusterView;
@@ -97,8 +97,9 @@ impl AntiEntropy {
         let mine = self.store.peek(slot, &ns, kind, key.as_bytes()).ok()?;
         // Only their fingerprints could tell whether two states with the same version are equal, so such a row is pulled.
         let mine = mine.map(|record| Item { version: record.version, gone_at: None, ..theirs.clone() });
-        let verdict = self.comparison_basis(true).0.judge(&Differing { mine: mine.as_ref(), theirs: Some(theirs) }, kind, |_| true);
-        (verdict == Verdict::Pull && comparison.scope.is_needed_but_incomplete(slot, &ns))
-            .then_some(KeyToPull { slot, name: (ns, kind, key) })
+        let differing = Differing { mine: mine.as_ref(), theirs: Some(theirs) };
+        let verdict = self.comparison_basis(true).0.judge(&differing, kind, |_| true);
+        let is_wanted = verdict == Verdict::Pull || (matches!(verdict, Verdict::Theirs { .. }) && may_lack_earlier_write(&differing));
+        (is_wanted && comparison.scope.is_needed_but_incomplete(slot, &ns)).then_some(KeyToPull { slot, name: (ns, kind, key) })
     }
 }

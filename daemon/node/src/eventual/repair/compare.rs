@@ -71,6 +71,11 @@ impl ArrivedThrough {
     }
 }
 
+/// Whether the peer's row may add to this node's although it is the earlier one. An object does not replace all earlier writes (R1).
+pub(super) fn may_lack_earlier_write(differing: &Differing<'_>) -> bool {
+    differing.theirs.is_some() && differing.mine.is_some_and(|mine| is_object_version(mine.version))
+}
+
 impl AntiEntropy {
     /// Prepares a comparison of what this node needs with what `peer` holds, under the current placement. If `forced` is set, writes that
     /// may still be in flight are also pulled.
@@ -310,8 +315,7 @@ impl AntiEntropy {
                 Verdict::Theirs { overdue } => {
                     tally.theirs += 1;
                     differing += u64::from(overdue);
-                    // A later object may lack writes of the earlier one (R1).
-                    if comparison.forced && one.theirs.is_some() && one.mine.is_some_and(|mine| is_object_version(mine.version)) {
+                    if comparison.forced && may_lack_earlier_write(one) {
                         wanted.push(KeyToPull { slot, name });
                     }
                 }
