@@ -94,7 +94,9 @@ impl ObjectChanges {
         let anchor = Dot { at: self.anchor.at, node: self.anchor.node };
         let base = Dot::of(object.base);
         let Some((kind, name)) = &self.anchor.element else {
-            return anchor < base || object.deletion.removes(None, anchor) || (anchor == base && object.has_string());
+            // Two fills can have one dot (F2).
+            let has_string = object.has_string() && self.part.as_object().is_none_or(|part| part.base <= object.base);
+            return anchor < base || object.deletion.removes(None, anchor) || (anchor == base && has_string);
         };
         let Some(&kind) = CollectionKind::ALL.get(usize::from(*kind)) else { return false };
         let element = object.elements.get(kind, name);

@@ -569,3 +569,21 @@ fn a_plain_collection_is_deleted_alike_when_it_is_reduced() {
         assert_eq!(delete(reduced), delete(whole));
     }
 }
+
+#[test]
+fn f2_the_changes_of_a_fill_do_not_build_on_another_fill_of_the_same_time() {
+    let mut replicas = Replicas { is_format_4: true, now_ms: 10, ..Replicas::new() };
+    replicas.cache(0, 1, Some(5));
+    replicas.cache(1, 3, Some(6));
+    let fills = [replicas.records[0].clone(), replicas.records[1].clone()];
+    replicas.pull(0, 1);
+    let since = version(replicas.now_ms, u128::MAX).hlc;
+    replicas.expire(0, Some(100));
+    let object = replicas.records[0].as_object().expect("an object");
+    let delta = internal::ObjectChanges::since(object, NodeId(1), since).expect("only the deadline is new");
+    let changes = internal::ObjectChanges::of(&delta).expect("changes");
+    for fill in &fills {
+        let is_winner = fill.clone().into_visible(replicas.now(), 0).map(|live| live.value) == replicas.string(0);
+        assert_eq!(changes.builds_on(fill), is_winner);
+    }
+}

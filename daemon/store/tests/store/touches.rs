@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use isochrone_ident::WallMicros;
+use isochrone_ident::{Hlc, WallMicros};
+use isochrone_replica::internal::{CachedValue, FillOrder};
 use isochrone_replica::{Edit, Record};
 use isochrone_store::internal::ReplicaStore;
 use isochrone_store::{Store, StoreOptions};
@@ -38,6 +39,30 @@ fn a_new_deadline_leaves_the_value_in_its_file_once_the_cluster_format_allows_th
             assert_eq!(read(&store, "cache", "session").as_ref(), Some(&latest));
             world.disk.crash(1);
             assert_eq!(read(&world.open(), "cache", "session"), Some(latest));
+        });
+    }
+}
+
+/// Two regions fill a key after the same delete, so both fills are ordered at one time (F2).
+#[test]
+fn a_fill_that_replaces_another_of_the_same_time_is_no_touch() {
+    let fills = [1, 2].map(|number| {
+        let made = live(100 + u64::from(number), vec![number; 20_000]);
+        let version = made.version;
+        let live = made.into_visible(WallMicros(0), 0).expect("a value");
+        CachedValue { live, tags: Vec::new(), stale_window_ms: 0, fill: Some(FillOrder::new(Hlc(50))) }.into_record(version, 0)
+    });
+    let merged = fills[0].clone().merge(fills[1].clone()).ok();
+    for first in 0..2 {
+        run_paused(async {
+            let world = World::default();
+            let store = world.open();
+            for fill in [&fills[first], &fills[1 - first]] {
+                cache(&store, "page", fill.clone()).await;
+                sleep(FLUSH_TIME).await;
+            }
+            world.disk.crash(1);
+            assert!(read(&world.open(), "cache", "page") == merged);
         });
     }
 }

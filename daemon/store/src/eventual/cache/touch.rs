@@ -8,7 +8,7 @@ use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
 
 use isochrone_ident::Version;
-use isochrone_replica::internal::{STRING_PART, add_part, head_of, part_count, string_of};
+use isochrone_replica::internal::{STRING_PART, add_part, head_of, is_cached_value, part_count, string_of};
 use isochrone_replica::{Causes, Record, State, Typed};
 use serde::{Deserialize, Serialize};
 
@@ -39,7 +39,8 @@ impl Touch {
     pub(super) fn of(record: &Record, earlier: &EntryHead, written: Version) -> Option<Self> {
         record.as_object()?;
         let (base, _) = string_of(record)?;
-        if part_count(record) > 1 || base.hlc != earlier.oldest.unwrap_or(earlier.version.hlc) {
+        // The time of its base does not identify a fill, because two regions can order theirs after the same delete (F2).
+        if part_count(record) > 1 || is_cached_value(record) || base.hlc != earlier.oldest.unwrap_or(earlier.version.hlc) {
             return None;
         }
         let Record { state: State::Typed(state), causes, .. } = head_of(record) else { return None };
