@@ -133,7 +133,6 @@ fn three_regions_replicate_writes_and_survive_the_loss_of_one() {
     assert!(!second.status.success() && printed.contains(&format!("process {}", dev.process.id())), "{printed}");
 
     the_proxies_are_one_cache(&dev, &state);
-    a_purge_of_a_namespace_reaches_all_regions(&dev, &state);
 
     // Files imported through one region are identical in another.
     let files = scratch.path().join("files");
@@ -185,6 +184,8 @@ fn three_regions_replicate_writes_and_survive_the_loss_of_one() {
     assert_eq!((&plan["total"]["keys"], &plan["total"]["slots"]), (&Value::from(21), &Value::from(3 * 4096)), "{plan}");
     let gained = plan["nodes"].as_array().expect("a list").iter().find(|node| node["node"] == "(new)").expect("the new node");
     assert!(gained["region"] == "us-west" && gained["gains"] == plan["moved"] && plan["moved"]["slots"].as_u64() > Some(1000), "{plan}");
+
+    a_purge_of_a_namespace_reaches_all_regions(&dev, &state);
 
     // One daemon dies: it is reported, the others keep serving, and the printed command restarts it.
     crate::send_signal("-KILL", dev.pids()[1]);
