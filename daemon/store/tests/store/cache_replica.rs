@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, Slot, Version};
-use isochrone_replica::internal::evicted_through;
+use isochrone_replica::internal::{evicted_through, remote_string};
 use isochrone_store::internal::{CacheHost, ClusterConditions, EvictionForm, KeyRole, KeyTag, ReplicatedCache, UseReport};
 use isochrone_store::{Changed, Store, StoreOptions};
 use tokio::time::sleep;
@@ -192,6 +192,22 @@ fn c9_a_key_stays_for_as_long_as_another_daemon_uses_it() {
             store.record_uses(UseReport::Used, &[KeyTag::of(slot_of(b"k1"), b"k1")]);
         }
         assert_eq!([is_evicted(&store, 1), is_evicted(&store, 2)], [false, true]);
+    });
+}
+
+#[test]
+fn c9_a_new_replica_evicts_the_unused_keys_of_every_queue_before_a_hot_one() {
+    run_paused(async {
+        let store = open(&World::default(), u64::MAX).await;
+        for hlc in 1_000..1_150 {
+            cache(&store, &format!("k{hlc}"), remote_string(version(hlc), None)).await;
+        }
+        for key in (1..51).map(|hlc| format!("k{hlc}")) {
+            store.record_uses(UseReport::Credits(30), &[KeyTag::of(slot_of(key.as_bytes()), key.as_bytes())]);
+        }
+        write(&store, 1..51).await;
+        assert!(store.stats().evicted > 0);
+        assert_eq!((1..51).find(|hlc| is_evicted(&store, *hlc)), None);
     });
 }
 

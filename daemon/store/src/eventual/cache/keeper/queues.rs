@@ -8,6 +8,9 @@
 //!
 //! Memory-only entries have queues of their own. They fill the memory long before the others fill the disk, and would push those out. So do
 //! strings without their bytes, which cost little here and may be in use elsewhere.
+//!
+//! A replica that gains slots may have to evict half of its cache at once, and passes then follow each other faster than reports of uses.
+//! So within a second the three kinds take turns, and none spends all credits of its entries while another keeps entries without any.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
@@ -22,6 +25,8 @@ use crate::eventual::memory::GhostNames;
 
 /// The small queue holds the number of entries divided by this.
 const SMALL_SHARE: usize = 10;
+/// The passes over a main queue that make one turn. Ordinary eviction needs fewer in a second.
+const PASSES_PER_TURN: usize = 4;
 
 /// Why an entry is a candidate for eviction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,11 +80,18 @@ impl ExpiryBuckets {
 struct FifoQueues {
     small: VecDeque<Ticket>,
     main: VecDeque<Ticket>,
+    /// The entries that got another pass in this second.
+    recent_survivors: usize,
 }
 
 impl FifoQueues {
     fn len(&self) -> usize {
         self.small.len() + self.main.len()
+    }
+
+    /// The turns that these queues have completed in this second.
+    fn turns(&self) -> usize {
+        self.recent_survivors / (PASSES_PER_TURN * self.len()).max(1)
     }
 
     fn pop(&mut self, candidate: Candidate) -> Option<(Ticket, Candidate)> {
@@ -98,6 +110,8 @@ pub(super) struct EvictionQueues {
     spared: [VecDeque<Ticket>; 2],
     /// The entries that got another pass since one was last found without credits.
     survivors: usize,
+    /// The second in which the queues count their turns.
+    second: u32,
     ghosts: GhostNames,
     expiry: ExpiryBuckets,
 }
@@ -111,6 +125,7 @@ impl EvictionQueues {
             condemned: VecDeque::new(),
             spared: Default::default(),
             survivors: 0,
+            second: 0,
             ghosts: GhostNames::default(),
             expiry: ExpiryBuckets { earliest: vec![NEVER; SLOTS.into()].into(), by_second: BTreeSet::new(), expired: Vec::new() },
         }
@@ -165,7 +180,9 @@ impl EvictionQueues {
     /// Gives an entry another pass.
     pub(super) fn push_main(&mut self, ticket: Ticket, flags: EntryFlags) {
         self.survivors += 1;
-        push(&mut self.queues_for(flags).main, ticket);
+        let queues = self.queues_for(flags);
+        queues.recent_survivors += 1;
+        push(&mut queues.main, ticket);
     }
 
     /// Call this when a queued entry is evicted or condemned.
@@ -211,21 +228,29 @@ impl EvictionQueues {
         {
             return Some((ticket, Candidate::Overdue));
         }
+        if self.second != now {
+            self.second = now;
+            for queues in [&mut self.on_disk, &mut self.memory_only, &mut self.remote] {
+                queues.recent_survivors = 0;
+            }
+        }
         let usage = cache.usage();
         let lacks_memory =
             usage.resident_bytes() as f64 * cache.budget_bytes as f64 > usage.cost as f64 * cache.resident_bytes_max() as f64;
         let scarce_bytes = if lacks_memory { usage.resident_bytes() } else { usage.cost };
-        let preferred = if usage.remote_cost > scarce_bytes / 2 {
-            self.remote.pop(Candidate::Remote)
+        let on_disk = (&mut self.on_disk, Candidate::Queued);
+        let memory_only = (&mut self.memory_only, Candidate::Queued);
+        let remote = (&mut self.remote, Candidate::Remote);
+        let by_preference = if usage.remote_cost > scarce_bytes / 2 {
+            [remote, on_disk, memory_only]
         } else if usage.memory_only_bytes > scarce_bytes / 2 {
-            self.memory_only.pop(Candidate::Queued)
+            [memory_only, on_disk, remote]
         } else {
-            None
+            [on_disk, memory_only, remote]
         };
-        preferred
-            .or_else(|| self.on_disk.pop(Candidate::Queued))
-            .or_else(|| self.memory_only.pop(Candidate::Queued))
-            .or_else(|| self.remote.pop(Candidate::Remote))
+        let (queues, candidate) =
+            by_preference.into_iter().filter(|(queues, _)| queues.len() > 0).min_by_key(|(queues, _)| queues.turns())?;
+        queues.pop(candidate)
     }
 
     pub(super) fn purge(&mut self, cache: &Cache, steps: usize) {
