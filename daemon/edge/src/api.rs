@@ -11,6 +11,7 @@ mod hit;
 mod invalidate;
 mod list;
 mod lock;
+mod long_wait;
 mod read;
 mod saga;
 mod terraform;

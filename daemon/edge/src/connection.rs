@@ -56,7 +56,7 @@ pub(crate) trait RequestHandler: Clone + Send + Sync + 'static {
 
     /// How much longer than `request_time` the request may take.
     fn extra_timeout<B>(&self, request: &Request<B>) -> Duration {
-        self.api().map_or(Duration::ZERO, |api| api.extra_timeout(request.method(), request.uri().path()))
+        self.api().map_or(Duration::ZERO, |api| api.extra_timeout(request.method(), request.uri()))
     }
 }
 

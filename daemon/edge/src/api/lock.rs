@@ -20,7 +20,7 @@ use crate::headers;
 use crate::json;
 use crate::path::decode;
 use crate::problem::{ApiProblem, Kind};
-use crate::route::{RouteId, broken_escape, resolve};
+use crate::route::broken_escape;
 use crate::upload::{self, RequestBody};
 
 /// The largest body of a lock request. It fits an owner, a lease and some numbers, however they are escaped.
@@ -163,15 +163,6 @@ impl Api {
             return Ok(wait);
         }
         Err(ApiProblem::malformed(format!("`wait_ms` is {ms}; it must be at most {} (`locks.wait_max`)", max.as_millis())))
-    }
-
-    /// The extra time that a request gets before its connection counts as stalled. A client that queues for a lock transfers no bytes.
-    pub(crate) fn extra_timeout(&self, method: &Method, path: &str) -> Duration {
-        match resolve(path).map(|(route, _)| route.id) {
-            Some(RouteId::Locks) if *method == Method::POST => self.0.limits.lock_wait,
-            Some(RouteId::Txn) => self.0.limits.transaction_time,
-            _ => Duration::ZERO,
-        }
     }
 }
 

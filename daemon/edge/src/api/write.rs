@@ -49,7 +49,7 @@ impl Api {
             upload::whole(headers, body, view.value_bytes, &self.0.limits, &self.0.bodies.of(&request.identity)).await?;
         let op = WriteOp::Put { value, content_type, ttl };
         let intent = ParsedWrite { ns, key, op, preconditions, idempotency_key, level, session: request.session };
-        let written = if options.is_empty() { self.write(intent).await? } else { Box::pin(self.write_with(intent, options)).await? };
+        let written = self.write(intent, options).await?;
         drop(held);
         let status = if written.created == Some(true) { StatusCode::CREATED } else { StatusCode::NO_CONTENT };
         let mut response_headers = written_headers(&written.receipt, written.repeated);
@@ -66,7 +66,8 @@ impl Api {
             return Box::pin(self.release_fill(ns, key, token)).await;
         }
         let (op, session) = (WriteOp::Delete, request.session);
-        let written = self.write(ParsedWrite { ns, key, op, preconditions, idempotency_key, level, session }).await?;
+        let intent = ParsedWrite { ns, key, op, preconditions, idempotency_key, level, session };
+        let written = self.write(intent, CacheOptions::default()).await?;
         Ok(empty(StatusCode::NO_CONTENT, written_headers(&written.receipt, written.repeated)))
     }
 
@@ -79,16 +80,14 @@ impl Api {
     }
 
     /// Passes a write to the backend. Its deadline starts here, after the whole body has arrived.
-    pub(super) async fn write(&self, intent: ParsedWrite) -> Result<Written, ApiProblem> {
+    pub(super) async fn write(&self, intent: ParsedWrite, options: CacheOptions) -> Result<Written, ApiProblem> {
         let command = self.command_of(intent);
         let is_keyed = command.idempotency_key.is_some();
-        let written = self.run_limited(command.deadline, self.0.backend.write(command), timed_out()).await;
-        written.map_err(|problem| if is_keyed { problem.with_retry_caveat() } else { problem })
-    }
-
-    async fn write_with(&self, intent: ParsedWrite, options: CacheOptions) -> Result<Written, ApiProblem> {
-        let is_keyed = intent.idempotency_key.is_some();
-        let written = self.put_cached(self.command_of(intent), options).await;
+        let written = if options.is_empty() {
+            self.run_limited(command.deadline, self.0.backend.write(command), timed_out()).await
+        } else {
+            Box::pin(self.put_cached(command, options)).await
+        };
         written.map_err(|problem| if is_keyed { problem.with_retry_caveat() } else { problem })
     }
 

@@ -125,7 +125,9 @@ impl Execution<'_> {
                 KeyPlace::Unreachable if !effects.last().is_some_and(records::is_plain) || key.loaded.spec.ttl_max.is_some() => {
                     return Err(Refusal::NoReplica { detail: "only SET and DEL work without one; nothing was applied".into() }.into());
                 }
-                _ if let Some(miss) = self.batch.misses.get(&key.loaded.key).filter(|_| is_fill(&effects)) => {
+                _ if let Some(miss) = self.batch.misses.get(&key.loaded.key)
+                    && is_fill(&effects) =>
+                {
                     key.loaded.fill = path.fill_order(&key.loaded, *miss);
                     if key.loaded.fill.is_some() {
                         local.push((&mut key.loaded, effects));

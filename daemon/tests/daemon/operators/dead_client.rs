@@ -1,4 +1,4 @@
-//! Clients whose machine dies without closing the connection.
+//! Clients that die while they wait, with or without closing the connection.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -45,4 +45,16 @@ fn a_dead_lock_waiter_is_dropped_after_30_s_and_other_clients_keep_the_longer_ti
     }
     std::thread::sleep(Duration::from_secs(3));
     assert!(is_open_at_the_daemon(&alive) && is_open_at_the_daemon(&idle));
+}
+
+#[test]
+fn a_waiter_that_has_disconnected_gets_no_fill_token() {
+    let daemon = LoneDaemon::start("");
+    let gets_token = |query: &str| daemon.send_request("http", &format!("GET /v1/kv/cache/k?{query}"), "", "").contains("isochrone-fill: ");
+    until("a client has the token", || gets_token("fill=2s"));
+    let mut waiter = daemon.connect("http");
+    waiter.write_all(b"GET /v1/kv/cache/k?fill=60s HTTP/1.1\r\nhost: localhost\r\n\r\n").expect("sent");
+    drop(waiter);
+    assert!(!gets_token("fill&wait=100ms"));
+    assert!(gets_token("fill&wait=8s"));
 }

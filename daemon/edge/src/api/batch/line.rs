@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use super::large_value::LARGE_BYTES;
 use super::time_budget::TimeBudget;
+use crate::api::fill::CacheOptions;
 use crate::api::read::{ParsedRead, is_stale};
 use crate::api::typed::ParsedChange;
 use crate::api::write::{ParsedWrite, preconditions_in};
@@ -299,7 +300,8 @@ impl LineWorker {
         let idempotency_key = request.idempotency_key(&self.identity)?;
         if request.op == LineOp::Delete {
             let op = WriteOp::Delete;
-            let written = self.api.write(ParsedWrite { ns, key, op, preconditions, idempotency_key, level, session }).await?;
+            let write = ParsedWrite { ns, key, op, preconditions, idempotency_key, level, session };
+            let written = self.api.write(write, CacheOptions::default()).await?;
             return Ok(LineResult::of(204, None, written.receipt));
         }
         let value = request.value()?;
@@ -308,7 +310,8 @@ impl LineWorker {
         }
         let ttl = headers::effective_ttl(request.ttl_ms.map(Duration::from_millis), &view)?;
         let op = WriteOp::Put { value, content_type: None, ttl };
-        let written = self.api.write(ParsedWrite { ns, key, op, preconditions, idempotency_key, level, session }).await?;
+        let write = ParsedWrite { ns, key, op, preconditions, idempotency_key, level, session };
+        let written = self.api.write(write, CacheOptions::default()).await?;
         let status = if written.created == Some(true) { 201 } else { 204 };
         Ok(LineResult::of(status, Some(format!("\"{}\"", written.version)), written.receipt))
     }
