@@ -111,6 +111,25 @@ fn a_large_set_is_stored_by_element_only_after_the_finish() {
 }
 
 #[test]
+fn tokens_and_invalidations_begin_with_the_finish() {
+    let daemon = on_first_release(&Authority::new());
+    let send = |line: &str| TokenRequest::new(line, "").send(daemon.http).expect("a response");
+    let put = |key: &str| TokenRequest::new(format!("PUT /v1/kv/cache/{key}"), "value").with("cache-tag", "tag").succeed(daemon.http);
+    put("early");
+    assert_eq!(send("GET /v1/kv/cache/missing?fill").text("isochrone-fill"), None);
+    let refused = send("POST /v1/invalidate/cache?tag=tag");
+    assert!(refused.status == 503 && String::from_utf8_lossy(&refused.body).contains("upgrade finish"), "{refused:?}");
+
+    assert!(upgrade(&daemon, "finish").0);
+    until("a miss gets a token", || send("GET /v1/kv/cache/missing?fill&wait=0").text("isochrone-fill").is_some());
+    put("late");
+    assert_eq!(send("POST /v1/invalidate/cache?tag=tag").status, 200);
+    assert_eq!(["early", "late"].map(|key| send(&format!("GET /v1/kv/cache/{key}")).status.as_u16()), [200, 404]);
+    assert_eq!(send("POST /v1/invalidate/cache?prefix=early").status, 200);
+    assert_eq!(send("GET /v1/kv/cache/early").status, 404);
+}
+
+#[test]
 fn evictable_keys_move_to_cache_files_only_after_the_finish_and_survive_a_kill_meanwhile() {
     let mut daemon = on_first_release(&Authority::new());
     let cache_files = daemon.dir.path().join("data/data.redb-cache");

@@ -310,6 +310,34 @@ fn f3_a_delete_is_remembered_for_as_long_as_a_fill_takes() {
 }
 
 #[test]
+fn f3_a_fill_loses_to_a_delete_whose_tombstone_a_partition_has_pushed_out() {
+    let few_tombstones = |options: &mut NodeOptions| options.hints.bytes_max = 4 << 10;
+    play(&Plan { tune: Some(few_tombstones), time: Duration::from_secs(600), ..scripted(None) }, async |s| {
+        tests::shared::lock(&s.world.budgets).extend([0, 1].map(|daemon| (daemon, (16 << 10, 1 << 20))));
+        s.settle(3).await;
+        assert_eq!(s.put(0, "cache/page", "value").await, 204);
+        let rows = Vec::from_iter((0..20).map(|row| format!("cache/row{row}")));
+        let misses = join_all(rows.iter().map(async |row| s.get(2, &format!("{row}?fill=600s")).await)).await;
+        s.cut(2, true);
+        pause(15_000).await;
+        for row in &rows {
+            s.delete(0, row).await;
+            for other in 0..50 {
+                s.delete(0, &format!("{row}:{other}")).await;
+                pause(10).await;
+            }
+        }
+        s.cut(2, false);
+        pause(60_000).await;
+        for (row, miss) in rows.iter().zip(misses) {
+            fill(&s, 2, row, miss.text("isochrone-fill").expect("a token"), "old").await;
+            pause(1_000).await;
+            assert_eq!(serving(&s, row, "old").await, 0, "{row}");
+        }
+    });
+}
+
+#[test]
 fn f3_a_long_fill_is_stored_and_does_not_age_the_reads_of_other_keys() {
     ten_daemons(scripted(None), async |s| {
         for key in near_and_far_keys(&s, "cache", 4).await {

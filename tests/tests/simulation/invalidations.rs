@@ -139,6 +139,32 @@ fn f5_an_invalidation_survives_the_crash_of_the_only_region_that_has_it() {
 }
 
 #[test]
+fn f5_invalidations_and_fills_work_on_full_disks() {
+    ten_daemons(scripted(None), async |s| {
+        let [near, far] = near_and_far_keys(&s, "cache", 0).await;
+        for key in [&near, &far] {
+            assert_eq!(s.put_with(0, key, &[("cache-tag", "tag")], "old").await, 204);
+        }
+        pause(5_000).await;
+        for disks in lock(&s.world.disks).iter() {
+            disks.store.set_capacity(Some(disks.store.used_bytes()));
+        }
+        for other in 0..200 {
+            s.invalidate(0, &format!("cache?tag=other{other}")).await;
+        }
+        s.invalidate(0, "cache?tag=tag&wait=10s").await;
+        pause(1_000).await;
+        for key in [&near, &far] {
+            assert_eq!(serving(&s, key, "old").await, 0, "{key}");
+            let token = s.fill_token(0, key).await;
+            assert_eq!(s.put_with(0, key, &[("isochrone-fill", &token), ("cache-tag", "tag")], "new").await, 204);
+            pause(1_000).await;
+            assert_eq!(serving(&s, key, "new").await, DAEMONS, "{key}");
+        }
+    });
+}
+
+#[test]
 fn f5_a_region_gets_a_backlog_of_many_pages_after_a_partition() {
     with_redis(None, async |s| {
         put_tagged(&s, "k", 20, "t").await;

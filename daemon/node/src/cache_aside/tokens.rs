@@ -18,6 +18,8 @@ use crate::cluster::stable_holds::StableHold;
 pub(super) const TOKENS_MAX: usize = 16_384;
 /// How long a key remembers that a fill has ended. A read that began before that may have missed its value.
 const ENDED_KEPT_FOR: Duration = Duration::from_secs(1);
+/// A token has lost if one read catches up with more time than this. The members that were absent may have forgotten a delete (C11).
+const CATCH_UP_MICROS_MAX: u64 = 5_000_000;
 
 /// What a coordinator knew of a key when it issued a token.
 #[derive(Clone, Copy)]
@@ -118,7 +120,8 @@ impl FillTokens {
     pub(super) fn record_read(&self, name: &KeyName, complete_through: Hlc, has_lost: impl Fn(&MissState) -> bool) {
         let mut table = lock(&self.table);
         for fill in table.keys.get_mut(name).into_iter().flat_map(|fills| &mut fills.open).filter(|fill| !fill.is_ending) {
-            fill.is_lost = fill.is_lost || has_lost(&fill.miss);
+            let caught_up_micros = fill.hold.as_ref().map_or(0, |hold| complete_through.wall().0.saturating_sub(hold.time().wall().0));
+            fill.is_lost = fill.is_lost || caught_up_micros > CATCH_UP_MICROS_MAX || has_lost(&fill.miss);
             if fill.is_lost {
                 fill.hold = None;
             } else if let Some(hold) = &mut fill.hold {

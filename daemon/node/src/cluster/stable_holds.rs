@@ -30,6 +30,10 @@ impl StableHolds {
 }
 
 impl StableHold {
+    pub(crate) const fn time(&self) -> Hlc {
+        self.time
+    }
+
     /// Moves the hold forward, if `time` is later.
     pub(crate) fn advance(&mut self, time: Hlc) {
         if time > self.time {
