@@ -62,7 +62,8 @@ impl StrongPath {
         deadline: Instant,
     ) -> Result<Option<CheckedFence>, Refusal> {
         let Some(fence) = fence else { return Ok(None) };
-        let holder = self.holder_of(&fence.lock, deadline).await?.map(|(token, _)| token);
+        // Boxed, so that a write without a fence does not carry this future.
+        let holder = Box::pin(self.holder_of(&fence.lock, deadline)).await?.map(|(token, _)| token);
         let shown = CheckedFence { fence, holder, lifted: None };
         match shown.stale() {
             Some(stale) if !may_repeat => Err(stale),

@@ -295,13 +295,20 @@ impl QuorumEngine {
 
     /// Dispatches the given work, and all work that results from it, until none is left.
     pub(crate) fn run(&self, first: impl IntoIterator<Item = QuorumWork>) {
-        let mut work: VecDeque<QuorumWork> = first.into_iter().collect();
+        let mut work = VecDeque::new();
+        for next in first {
+            self.dispatch(next, &mut work);
+        }
         while let Some(next) = work.pop_front() {
-            match next {
-                QuorumWork::Output(output) => self.handle_output(output, &mut work),
-                QuorumWork::Request { to, request } => self.accept(to, request, &mut work),
-                QuorumWork::Response(response) => self.route_response(response, &mut work),
-            }
+            self.dispatch(next, &mut work);
+        }
+    }
+
+    fn dispatch(&self, next: QuorumWork, work: &mut VecDeque<QuorumWork>) {
+        match next {
+            QuorumWork::Output(output) => self.handle_output(output, work),
+            QuorumWork::Request { to, request } => self.accept(to, request, work),
+            QuorumWork::Response(response) => self.route_response(response, work),
         }
     }
 

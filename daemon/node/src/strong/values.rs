@@ -223,7 +223,7 @@ impl StrongPath {
         loop {
             let finished = self.operate(key.clone(), proposal.clone(), deadline).await;
             let Ok(Outcome::Written(Verdict::Refused(isochrone_quorum::Refusal::Blocked(by)))) = &finished.result else { return finished };
-            if let Err(failure) = self.clear_intents(&key, by, age, deadline).await {
+            if let Err(failure) = Box::pin(self.clear_intents(&key, by, age, deadline)).await {
                 let because =
                     if failure == Failure::NothingHappened(FailureReason::Busy) { FailureReason::Busy } else { FailureReason::NoQuorum };
                 return FinishedOperation { result: Err(Failure::NothingHappened(because)), ..finished };
