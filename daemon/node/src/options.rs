@@ -355,6 +355,8 @@ pub enum Mutation {
     ExpireOnePage,
     /// R3: a read ignores this daemon's last write as soon as its home misses some heartbeats.
     ReadPastSilentHome,
+    /// R3: a home lists keys for a forwarded batch.
+    ListAtHome,
     /// C10: after a start with a fast clock, recovery waits for the peers' writes up to the present.
     AwaitPresent,
     /// C8: a region that is known to hold a key gets only an announcement too.

@@ -47,6 +47,26 @@ fn r3_a_read_waits_for_the_write_at_a_silent_home_until_that_is_declared_dead() 
     assert!(old_values(None, 20_000) > 0, "a partition does not fail the reads");
 }
 
+/// Daemon 2 forwards the transactions on some keys, and they arrive before its earlier writes are replicated.
+#[test]
+fn r3_a_listing_in_a_transaction_has_the_previous_write_of_its_client() {
+    let missed = |mutation| {
+        play(&Plan { cluster_file: CLUSTER_FILE, ..scripted(mutation) }, async |s| {
+            s.settle_with_slots().await;
+            let mut missed = 0;
+            for number in 0..40 {
+                let commands =
+                    ["SET first# v", "MULTI", "SET second# v", "KEYS first#", "EXEC"].map(|text| text.replace('#', &number.to_string()));
+                let replies = s.at(2, async move |node, _| Connection::open(&node).pipeline(PAIR, &commands).await).await;
+                missed += usize::from(!replies[4].to_string().contains("first"));
+            }
+            missed
+        })
+    };
+    assert_eq!(missed(None), 0);
+    assert!(missed(Some(Mutation::ListAtHome)) > 0);
+}
+
 /// Daemon 0 is the only replica of some keys, and responds slowly after its restart. Meanwhile daemon 1 invalidates the copies that
 /// daemon 2 would fall back on.
 #[test]

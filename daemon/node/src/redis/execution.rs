@@ -316,6 +316,10 @@ impl<'a> Execution<'a> {
                 self.load_bytes(key).await;
                 Ok(())
             }
+            // A listing waits for the client's earlier writes, which only the client's daemon knows (R3).
+            Missing::Listing(_) if self.role.is_forwarded() && !self.path.local.options.has_planted_bug(Mutation::ListAtHome) => {
+                Err(Interruption::Ended(Executed::Declined))
+            }
             Missing::Listing(request) if progress.has_script() => self.keys.list_for_script(self.path, request, self.deadline).await,
             other => Err(other.into_interruption()),
         }
