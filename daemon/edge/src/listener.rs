@@ -1,4 +1,4 @@
-//! The client listener, with a thread and a current-thread runtime per core, and the admin listener.
+//! The client listener, with a thread and a runtime per core, and the admin listener.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -71,6 +71,11 @@ impl<H: RequestHandler> ConnectionServer for HttpServer<H> {
         self.tls.is_none().then(|| closing_response(&problem(), self.shared.handler.now()))
     }
 
+    /// A listing may wait for the disk.
+    fn may_block(&self) -> bool {
+        true
+    }
+
     async fn serve(self: Arc<Self>, stream: TcpStream, _peer: SocketAddr, phase: watch::Receiver<Phase>) {
         // Box each branch, so that a connection allocates only the future that it uses.
         match &self.tls {
@@ -80,7 +85,7 @@ impl<H: RequestHandler> ConnectionServer for HttpServer<H> {
     }
 }
 
-/// The client listener: HTTP/1.1 and h2c, or HTTP/1.1 and HTTP/2 with TLS. Each core has a thread and a current-thread runtime.
+/// The client listener: HTTP/1.1 and h2c, or HTTP/1.1 and HTTP/2 with TLS. Each core has a thread and a runtime.
 pub struct ClientListener {
     listener: Listener,
     alt_svc: AltSvc,

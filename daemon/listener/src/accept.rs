@@ -1,4 +1,4 @@
-//! Accepts connections for any [`ConnectionServer`]. Each core has a thread, a current-thread runtime and its own socket on the same port.
+//! Accepts connections for any [`ConnectionServer`]. Each core has a thread, a runtime and its own socket on the same port.
 
 use std::future::Future;
 use std::io;
@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Builder;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -58,6 +59,12 @@ pub trait ConnectionServer: Send + Sync + 'static {
     /// The response for a client over that limit. With `None`, its connection is just closed.
     fn turned_away(&self) -> Option<Bytes>;
 
+    /// Whether a connection's task may call [`tokio::task::block_in_place`]. Another thread then serves the others meanwhile.
+    #[doc(hidden)]
+    fn may_block(&self) -> bool {
+        false
+    }
+
     /// Serves a connection until it ends. While the future runs, the connection counts as open and delays the listener's shutdown, so the
     /// future must watch `phase`.
     fn serve(self: Arc<Self>, stream: TcpStream, peer: SocketAddr, phase: watch::Receiver<Phase>) -> impl Future<Output = ()> + Send;
@@ -85,22 +92,22 @@ impl Listener {
     /// # Errors
     /// [`ListenError::Thread`]. Nothing is left open.
     pub fn start<S: ConnectionServer>(name: &str, sockets: Sockets, server: S) -> Result<Self, ListenError> {
+        let may_block = server.may_block();
         let (listener, acceptors) = prepare(&sockets, server, descriptors::limit());
         for (socket, acceptor) in sockets.into_each().zip(acceptors) {
             let name = format!("{name}-{}", acceptor.thread);
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(ListenError::Thread)?;
+            let mut builder = if may_block { Builder::new_multi_thread() } else { Builder::new_current_thread() };
+            let runtime = builder.worker_threads(1).thread_name(&name).enable_all().build().map_err(ListenError::Thread)?;
             let mut phase = acceptor.shared.phase.clone();
-            let body = move || {
-                runtime.block_on(async move {
-                    match TcpListener::from_std(socket) {
-                        Ok(listener) => acceptor.run(listener).await,
-                        Err(error) => tracing::error!(%error, "cannot use the listener's socket"),
-                    }
-                    // Other threads may still use tasks of this one, such as upstream connections.
-                    while phase.changed().await.is_ok() {}
-                });
-            };
-            std::thread::Builder::new().name(name).spawn(body).map_err(ListenError::Thread)?;
+            let serving = runtime.spawn(async move {
+                match TcpListener::from_std(socket) {
+                    Ok(listener) => acceptor.run(listener).await,
+                    Err(error) => tracing::error!(%error, "cannot use the listener's socket"),
+                }
+                // Other threads may still use tasks of this one, such as upstream connections.
+                while phase.changed().await.is_ok() {}
+            });
+            std::thread::Builder::new().name(name).spawn(move || runtime.block_on(serving)).map_err(ListenError::Thread)?;
         }
         Ok(listener)
     }

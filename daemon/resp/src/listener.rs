@@ -112,6 +112,11 @@ impl ConnectionServer for RespServer {
         self.tls.is_none().then(|| Bytes::from_static(b"-ERR max number of clients reached\r\n"))
     }
 
+    /// A listing may wait for the disk.
+    fn may_block(&self) -> bool {
+        true
+    }
+
     async fn serve(self: Arc<Self>, stream: TcpStream, _: SocketAddr, phase: watch::Receiver<Phase>) {
         let mut aborted = phase.clone();
         tokio::select! {

@@ -66,6 +66,14 @@ impl Medium {
         }
     }
 
+    /// The latency of a simulated disk's reads.
+    pub(crate) fn read_latency(&self) -> Duration {
+        match self {
+            Self::File(_) => Duration::ZERO,
+            Self::Simulated(disk) => disk.read_latency(),
+        }
+    }
+
     pub(crate) fn refused(&self, detail: &str) -> OpenError {
         OpenError::Disk { medium: self.to_string(), detail: detail.to_owned() }
     }

@@ -5,6 +5,7 @@ mod replicated_cache;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros, lock};
@@ -16,8 +17,8 @@ pub use crate::eventual::cache::{
     CacheCut, CacheHost, CachePolicy, CachedKey, ClusterConditions, EvictionForm, KeyRole, KeyTag, UseReport, cache_directory,
 };
 use crate::eventual::job::CommitJob;
+pub use crate::eventual::lookup::{Access, Lookup, StoredKey};
 use crate::eventual::memory::BorrowedName;
-use crate::eventual::parts;
 pub use crate::volume::{VolumeSpace, open_preallocated};
 use crate::{Observer, Page, Placed, ReadError, Store, WriteError};
 
@@ -115,6 +116,9 @@ pub trait ReplicaStore {
     /// The space on the store's volume, if it is known.
     fn volume(&self) -> Option<VolumeSpace>;
 
+    /// How far the flushes of evictable values are behind their schedule.
+    fn flush_lag(&self) -> Duration;
+
     /// Makes the next commit delete the oldest cache file.
     fn give_up_disk_space(&self);
 }
@@ -143,11 +147,7 @@ impl ReplicaStore for Store {
     }
 
     fn peek(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<Option<Record>, ReadError> {
-        let name = BorrowedName::new(ns, kind, key);
-        match self.find(slot, (ns, kind, key), || self.shared.cache.peek(slot, name)?.into_record(), parts::load)? {
-            None => self.spilled(slot, name),
-            found => Ok(found),
-        }
+        self.read(StoredKey { slot, ns, kind, key }, Access::Peek)
     }
 
     fn empty_value(&self, slot: Slot, ns: &Namespace, key: &[u8]) -> Option<Record> {
@@ -234,6 +234,10 @@ impl ReplicaStore for Store {
 
     fn volume(&self) -> Option<VolumeSpace> {
         Some(self.shared.medium.space()).filter(|space| *space != VolumeSpace::UNLIMITED)
+    }
+
+    fn flush_lag(&self) -> Duration {
+        lock(&self.shared.cache.flush_due).map_or(Duration::ZERO, |due| due.elapsed())
     }
 
     fn give_up_disk_space(&self) {

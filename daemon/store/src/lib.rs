@@ -11,6 +11,7 @@
 //!   commit_in_memory(WriteSet) ──> cache: acknowledged at once, registered by the next commit, flushed to a cache file seconds later
 //!
 //!   get(key) ──> memory tier ──miss──> cache ──> rows not yet checkpointed ──> tables (redb) ──> fills the memory tier
+//!   try_read(key) ──> the same without waiting: a hit, a miss, or "on disk" ──> load(keys) reads those on I/O threads
 //!   list, scan_slot, log_after, fact, answer ──> the same, without the memory tier
 //! ```
 //!
@@ -86,10 +87,11 @@
 //! spread the cost of a transaction over many batches.
 //!
 //! The price is a slower open after a crash, which must replay the WAL. A clean shutdown leaves nothing to replay.
-//! `cargo run --release -p benches --bin store` measures writes, reads and opening times.
 
 mod codec;
+mod data_file;
 mod disk;
+mod disk_waits;
 mod errors;
 mod eventual;
 #[doc(hidden)]

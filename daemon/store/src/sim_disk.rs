@@ -9,6 +9,7 @@ use isochrone_ident::lock;
 use redb::{BackendError, StorageBackend};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::data_file::DataFile;
 use crate::volume::VolumeSpace;
 
 /// The unit of atomic writes.
@@ -39,6 +40,7 @@ struct DiskState {
     /// The number of writes, resizes and syncs until the power fails. `None` means never.
     operations_left: Option<u64>,
     sync_latency: Duration,
+    read_latency: Duration,
     syncs: u64,
     written_bytes: u64,
 }
@@ -136,6 +138,15 @@ impl SimDisk {
         self.lock().sync_latency
     }
 
+    /// Makes a read of a key take this long, unless the store has it in memory. Scans take no time.
+    pub fn slow_reads(&self, latency: Duration) {
+        self.lock().read_latency = latency;
+    }
+
+    pub(crate) fn read_latency(&self) -> Duration {
+        self.lock().read_latency
+    }
+
     /// The number of syncs.
     #[must_use]
     pub fn syncs(&self) -> u64 {
@@ -156,6 +167,10 @@ impl SimDisk {
     /// Returns a handle that is valid until the next crash. Other redb databases can use it too.
     #[must_use]
     pub fn backend(&self) -> impl StorageBackend + use<> {
+        self.main_file()
+    }
+
+    pub(crate) fn main_file(&self) -> SimBackend {
         self.directory().open(MAIN_FILE)
     }
 
@@ -211,6 +226,7 @@ impl DiskState {
             capacity: self.capacity,
             reserved_bytes: self.reserved_bytes,
             sync_latency: self.sync_latency,
+            read_latency: self.read_latency,
             ..Self::default()
         }
     }
@@ -465,6 +481,12 @@ impl SimDirectory {
 pub(crate) struct SimBackend {
     directory: SimDirectory,
     number: u32,
+}
+
+impl DataFile for SimBackend {
+    fn read_without_waiting(&self, offset: u64, out: &mut [u8]) -> bool {
+        self.directory.disk.read_latency().is_zero() && self.read(offset, out).is_ok()
+    }
 }
 
 impl StorageBackend for SimBackend {

@@ -1,14 +1,18 @@
 //! What Redis clients see of the cache engine in a region with two daemons: counts, scans and a namespace's eviction setting.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use futures_util::future::join3;
 use isochrone_edge::Operator;
-use tests::redis::{CACHE, Connection, Reply};
+use tests::redis::{CACHE, CLUSTER_FILE, Connection, Reply};
 use tests::run::Plan;
 use tests::scenario::{Scenario, pause, play};
 use tests::shared::lock;
+use tokio::time::Instant;
 
 use crate::redis_scenarios::{DAEMONS, plan};
+use crate::scripted;
 
 pub(super) async fn send_all(s: &Scenario, daemon: usize, commands: impl IntoIterator<Item = String>) -> Vec<Reply> {
     let commands = Vec::from_iter(commands);
@@ -119,5 +123,37 @@ fn a_read_protects_a_key_from_eviction_an_inspection_does_not_and_both_are_count
             lookups = [lookups[0] + cache.hits, lookups[1] + cache.misses];
         }
         assert!(lookups[0] > 41 && lookups[1] > 1 && lookups[0] + lookups[1] == 4 * 40 + 2, "{lookups:?}");
+    });
+}
+
+/// After the restart, every value is on disk.
+#[test]
+fn a_client_that_waits_for_the_disk_delays_no_other() {
+    const LATENCY: Duration = Duration::from_millis(500);
+    play(&Plan { cluster_file: CLUSTER_FILE, ..scripted(None) }, async |s| {
+        s.settle_with_slots().await;
+        send_all(&s, 0, ["hot", "cold", "replaced", "over-http"].map(|key| format!("SET {key} {key}"))).await;
+        pause(3_000).await;
+        s.stop(0).await;
+        lock(&s.world.disks)[0].store.slow_reads(LATENCY);
+        s.restart(0, true).await;
+        s.settle_with_slots().await;
+        pause(10_000).await;
+        let timed = async |command: &str, reply: &str| {
+            let began = Instant::now();
+            assert_eq!(send(&s, 0, command).await.to_string(), reply);
+            began.elapsed()
+        };
+        assert!(timed("GET hot", "hot").await >= LATENCY);
+        let others = async {
+            pause(10).await;
+            timed("GET hot", "hot").await + timed("SET replaced new", "OK").await
+        };
+        let (cold, _, others) = join3(timed("GET cold", "cold"), send(&s, 0, "GET replaced"), others).await;
+        assert!(cold >= LATENCY && others < LATENCY / 5, "{cold:?}, {others:?}");
+        timed("GET replaced", "new").await;
+        let began = Instant::now();
+        assert_eq!(s.value(0, "cache/over-http").await, "over-http");
+        assert!(began.elapsed() >= LATENCY);
     });
 }

@@ -145,9 +145,12 @@ fn c9_a_new_replica_whose_streams_lag_keeps_the_hot_keys_that_it_fetches() {
         play(&two_per_region(mutation), async |s| {
             lock(&s.world.budgets).insert(3, (128 << 10, 1 << 20));
             s.settle_with_slots().await;
-            let keys = Vec::from_iter((0..60).map(|key| format!("hot{key}")));
+            let keys = Vec::from_iter((0..24).map(|key| format!("hot{key}")));
             let read = format!("MGET {}", keys.join(" "));
-            send(&s, 1, CACHE, &format!("MSET {} 1", keys.join(" 1 "))).await;
+            // Keys that are smaller than the others would get more passes.
+            for key in &keys {
+                send(&s, 1, CACHE, &format!("SET {key} {}", "x".repeat(3_000))).await;
+            }
             for key in 0..200 {
                 send(&s, 2, CACHE, &read).await;
                 send(&s, 1, CACHE, &format!("SET cold{key} {}", "x".repeat(3_000))).await;

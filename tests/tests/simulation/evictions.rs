@@ -371,18 +371,19 @@ async fn write_beside_reads(s: &Scenario, keys: std::ops::Range<usize>) {
 fn c9_a_key_that_only_another_region_reads_survives_turnovers_and_a_partition() {
     let served = |mutation| {
         with_small_daemon(mutation, async |s| {
-            send(s, 1, CACHE, "SET hot value").await;
+            // A key that is smaller than the others would get more passes.
+            send(s, 1, CACHE, &format!("SET hot {}", "x".repeat(3_000))).await;
             write_beside_reads(s, 0..100).await;
-            let before = send(s, 2, CACHE, "GET hot").await;
+            let before = send(s, 2, CACHE, "STRLEN hot").await;
             s.cut(2, true);
             write_beside_reads(s, 100..900).await;
             s.cut(2, false);
             write_beside_reads(s, 900..1_000).await;
-            [before, send(s, 2, CACHE, "GET hot").await]
+            [before, send(s, 2, CACHE, "STRLEN hot").await]
         })
     };
     let bugs = [None, Some(Mutation::KeepUsesLocal), Some(Mutation::SpareNothing)];
-    assert_eq!(bugs.map(served), [["value", "value"], ["nil", "nil"], ["value", "nil"]]);
+    assert_eq!(bugs.map(served), [["3000", "3000"], ["0", "0"], ["3000", "0"]]);
 }
 
 #[test]

@@ -13,7 +13,7 @@ use isochrone_command::{Level, Refusal, Source};
 use isochrone_config::{NamespaceSpec, Retention};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Region, Slot};
 use isochrone_replica::{Record, Session};
-use isochrone_store::internal::ReplicaStore;
+use isochrone_store::internal::{Access, ReplicaStore};
 use tokio::time::Instant;
 
 use super::copies::{CopiedKey, CopyNeeds, FetchResult};
@@ -210,8 +210,9 @@ impl ReadPath {
         }
     }
 
-    /// Fetches what this replica lacks of a key (C8, C10).
+    /// Brings a key into memory: from the disk, and from other replicas what this one lacks of it (C8, C10).
     pub(crate) async fn complete(&self, spec: &NamespaceSpec, kind: Kind, key: &Key, is_for_other_region: bool) {
+        self.store.load(&spec.name, kind, &[(ClusterView::slot(&spec.name, key.as_bytes()), key)], Access::Use, 0).await;
         if self.states.may_be_incomplete(spec) {
             let with_bytes = self.states.fetches_bytes(&spec.name, is_for_other_region);
             Box::pin(self.states.complete(&spec.name, kind, vec![key.clone()], with_bytes)).await;

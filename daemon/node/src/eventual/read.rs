@@ -10,6 +10,7 @@ use isochrone_ident::{Kind, Namespace, WallMicros};
 use isochrone_replica::internal::{served_version, stale_window_ms};
 use isochrone_replica::{Record, Session};
 use isochrone_store::Store;
+use isochrone_store::internal::{Access, Lookup, StoredKey};
 
 use super::find::{FoundState, KeyLookup};
 use super::typed::etag_of;
@@ -79,8 +80,8 @@ impl ReadPath {
         if !is_fresh || self.sessions.lacks(&session).is_some() || !self.local.home.is_serving() {
             return FastRead::Ask;
         }
-        match self.store.get(slot, ns, Kind::Value, key) {
-            Ok(record) if self.states.is_complete(spec, record.as_ref()) => respond(record, age_ms, session, now),
+        match self.store.try_read(StoredKey { slot, ns, kind: Kind::Value, key }, Access::Use).map(Lookup::in_memory) {
+            Ok(Some(record)) if self.states.is_complete(spec, record.as_ref()) => respond(record, age_ms, session, now),
             _ => FastRead::Ask,
         }
     }

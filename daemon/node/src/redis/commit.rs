@@ -81,12 +81,13 @@ impl Execution<'_> {
     /// There are no replies if it needs something that is not loaded.
     fn run_follower(&mut self, follower: &RedisBatch) -> Result<(BatchProgress, Option<Vec<CommandResult>>), Refusal> {
         let may_take_long = self.may_take_long();
+        let runtime = &self.path.local.runtime;
         self.keys.is_closed = true;
         let ran = self.with_batch(BatchProgress::new(self.path.state.seed()), |mut batch| {
             batch.set_notice_level(follower.notice_level);
             let run_one = |arguments: &Vec<Bytes>| batch.run(&borrowed(arguments)).ok().map(|reply| batch.result_of(reply));
             let run = || follower.commands.iter().map(run_one).collect();
-            let replies = run_long(may_take_long, run);
+            let replies = run_long(runtime, may_take_long, run);
             (batch.suspend(), replies)
         });
         self.keys.is_closed = false;

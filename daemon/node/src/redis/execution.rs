@@ -59,6 +59,8 @@ pub(super) enum Interruption {
     Conflict,
     /// The batch needs this much of the memory budget.
     Memory(usize),
+    /// A local key is on disk. It is loaded without locks, so that other clients do not wait for it.
+    OnDisk(Key),
     /// A command outside a script needs a listing, which is fetched without locks.
     Listing(ListingRequest),
 }
@@ -223,6 +225,14 @@ impl<'a> Execution<'a> {
                 }
                 Interruption::Conflict if self.role == Role::FirstTry => return Ok(Executed::Declined),
                 Interruption::Conflict => self.pause_after_conflict().await?,
+                Interruption::OnDisk(key) => {
+                    let reads = self.keys.disk_reads(&key);
+                    if was_guess {
+                        self.keys.clear();
+                    }
+                    self.release_locks();
+                    Box::pin(self.keys.load_from_disk(reads)).await;
+                }
                 Interruption::Memory(bytes) => Box::pin(self.wait_for_memory(bytes)).await?,
                 Interruption::Listing(request) => Box::pin(self.list_without_locks(request)).await?,
             }
@@ -286,10 +296,11 @@ impl<'a> Execution<'a> {
             let deadline = self.deadline;
             let may_take_long = self.may_take_long();
             let notice_level = self.batch.notice_level;
+            let runtime = &self.path.local.runtime;
             let stop;
             (*progress, stop) = self.with_batch(std::mem::take(progress), |mut batch| {
                 batch.set_notice_level(notice_level);
-                let stop = run_long(may_take_long, || run_until_stopped(&mut batch, commands, replies, reply_bytes_max, deadline));
+                let stop = run_long(runtime, may_take_long, || run_until_stopped(&mut batch, commands, replies, reply_bytes_max, deadline));
                 (batch.suspend(), stop)
             })?;
             self.keys.charge(progress.memory_bytes())?;
@@ -319,6 +330,11 @@ impl<'a> Execution<'a> {
             // A listing waits for the client's earlier writes, which only the client's daemon knows (R3).
             Missing::Listing(_) if self.role.is_forwarded() && !self.path.local.options.has_planted_bug(Mutation::ListAtHome) => {
                 Err(Interruption::Ended(Executed::Declined))
+            }
+            // A script keeps its locks (R9), and so does a part of a larger batch (C6).
+            Missing::OnDisk(key) if self.shape.has_script || self.fixed_now_ms.is_some() => {
+                self.keys.load_from_disk(self.keys.disk_reads(&key)).await;
+                Ok(())
             }
             Missing::Listing(request) if progress.has_script() => self.keys.list_for_script(self.path, request, self.deadline).await,
             other => Err(other.into_interruption()),

@@ -11,6 +11,7 @@ use std::time::Duration;
 use isochrone_config::NamespaceSpec;
 use isochrone_ident::{Hlc, Key, Kind, Namespace, NodeId, Slot, lock};
 use isochrone_replica::Record;
+use isochrone_store::internal::{Access, Lookup};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
@@ -212,6 +213,10 @@ impl RedisPath {
             let with_bytes = !is_for_delete && self.reads.states.fetches_bytes(&spec.name, !self.is_in_region(&view, holder));
             Box::pin(self.reads.states.complete(&spec.name, Kind::Value, request.keys.clone(), with_bytes)).await;
         }
+        if request.wants_records && !is_for_delete {
+            let keys = Vec::from_iter(request.keys.iter().map(|key| (ClusterView::slot(&spec.name, key.as_bytes()), key)));
+            self.store.load(&spec.name, Kind::Value, &keys, Access::LockedUse, PINNED_BYTES_MAX).await;
+        }
         let wait_until = if request.may_wait { deadline } else { Instant::now() + OUT_OF_ORDER_WAIT };
         for slot in request.keys.iter().map(|key| ClusterView::slot(&spec.name, key.as_bytes())).collect::<BTreeSet<_>>() {
             if !view.reads_here(spec, slot) || self.is_home_moving(&view, spec, slot) {
@@ -238,7 +243,7 @@ impl RedisPath {
             if is_for_delete {
                 loaded.access = KeyAccess::Delete;
             }
-            let Ok(mut record) = self.read_local(&loaded) else { break };
+            let Ok(Some(mut record)) = self.read_local(&loaded, true).map(Lookup::in_memory) else { break };
             if is_for_delete {
                 record = record.map(|record| self.without_value(&loaded, record));
             }

@@ -52,8 +52,8 @@ fn thread_time_clock() -> impl Fn() -> Duration {
 
 /// Runs work that may take up to a script's time limit. On the mesh's runtime, other tasks move to another thread in the meantime, so
 /// that heartbeats continue.
-pub(super) fn run_long<T>(may_take_long: bool, work: impl FnOnce() -> T) -> T {
-    if may_take_long && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+pub(super) fn run_long<T>(mesh_runtime: &Handle, may_take_long: bool, work: impl FnOnce() -> T) -> T {
+    if may_take_long && mesh_runtime.runtime_flavor() == RuntimeFlavor::MultiThread && Handle::current().id() == mesh_runtime.id() {
         tokio::task::block_in_place(work)
     } else {
         work()

@@ -1,6 +1,6 @@
 //! The keys of one attempt to run a batch.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -8,7 +8,8 @@ use bytes::Bytes;
 use foldhash::fast::RandomState;
 use isochrone_command::Refusal;
 use isochrone_command::internal::{MemoryCharge, UNCHARGED_BYTES};
-use isochrone_ident::{Hlc, Key, Slot};
+use isochrone_config::NamespaceSpec;
+use isochrone_ident::{Hlc, Key, Kind, Slot};
 use isochrone_redis::internal::literal_prefix;
 use isochrone_redis::{Effect, Entry, Keyspace, NotLoaded, ScanPage, Value, ValueType};
 use isochrone_replica::Record;
@@ -27,12 +28,18 @@ use crate::cluster::slot_locks::SlotGuard;
 
 /// What a batch needs for a key besides its name and its record.
 const KEY_OVERHEAD_BYTES: usize = 256;
+/// With a key that is on disk, a batch loads the next ones up to these limits. They grow with what it has read, because it starts again
+/// each time.
+const READ_AHEAD_KEYS_MIN: usize = 128;
+const READ_AHEAD_BYTES_MIN: usize = 1 << 20;
 
 /// What a command lacked.
 pub(super) enum Missing {
     Key(Key),
     /// The bytes of a string that is loaded without them.
     Bytes(Key),
+    /// A local key whose record is on disk.
+    OnDisk(Key),
     Listing(ListingRequest),
     /// Something that cannot be fetched.
     Interrupted(Interruption),
@@ -43,6 +50,7 @@ impl Missing {
     pub(super) fn into_interruption(self) -> Interruption {
         match self {
             Self::Key(_) | Self::Bytes(_) => Interruption::Collision,
+            Self::OnDisk(key) => Interruption::OnDisk(key),
             Self::Listing(request) => Interruption::Listing(request),
             Self::Interrupted(interruption) => interruption,
         }
@@ -73,6 +81,14 @@ pub(super) struct BatchKey<'a> {
     bytes: usize,
 }
 
+/// Local keys to load from the disk.
+pub(super) struct DiskReads<'a> {
+    spec: &'a NamespaceSpec,
+    keys: Vec<(Slot, Key)>,
+    access: KeyAccess,
+    bytes_max: usize,
+}
+
 /// The keys of a batch, and the locks on the local ones. A local key that a script did not declare is loaded on demand.
 pub(super) struct BatchKeys<'a> {
     pub(super) router: KeyRouter<'a>,
@@ -85,6 +101,8 @@ pub(super) struct BatchKeys<'a> {
     pub(super) guards: BTreeMap<Slot, SlotGuard>,
     /// The records that another daemon has read under these locks.
     pub(super) pinned: BTreeMap<Key, Option<Record>>,
+    /// The keys that have been loaded from the disk. Their reads may wait, should they have left memory again.
+    warm: HashSet<Key, RandomState>,
     /// The stable time before any of the keys was read.
     pub(super) stable: Hlc,
     listings: BTreeMap<ListingRequest, Listing>,
@@ -115,6 +133,7 @@ impl<'a> BatchKeys<'a> {
             last_position: 0,
             guards: BTreeMap::new(),
             pinned: BTreeMap::new(),
+            warm: HashSet::default(),
             stable: router.path.watermarks.stable(),
             listings: BTreeMap::new(),
             script_listing: None,
@@ -225,6 +244,27 @@ impl<'a> BatchKeys<'a> {
         self.loaded_bytes = 0;
     }
 
+    /// Plans to load a key that is on disk, and others that are still unread. A pipeline or a command will probably need them next.
+    pub(super) fn disk_reads(&self, key: &Key) -> Option<DiskReads<'a>> {
+        let first = self.get(key)?;
+        let is_wanted = |other: &&BatchKey<'a>| !other.is_read && other.loaded.key != *key && !self.warm.contains(&other.loaded.key);
+        let others = self.keys.iter().filter(is_wanted).take(READ_AHEAD_KEYS_MIN.max(self.warm.len()));
+        let keys = std::iter::once(first).chain(others).map(|held| (held.loaded.slot, held.loaded.key.clone())).collect();
+        Some(DiskReads {
+            spec: first.loaded.spec,
+            keys,
+            access: first.loaded.access,
+            bytes_max: READ_AHEAD_BYTES_MIN.max(self.loaded_bytes),
+        })
+    }
+
+    pub(super) async fn load_from_disk(&mut self, reads: Option<DiskReads<'a>>) {
+        let Some(DiskReads { spec, keys, access, bytes_max }) = reads else { return };
+        let names = Vec::from_iter(keys.iter().map(|(slot, key)| (*slot, key)));
+        let count = self.router.path.store.load(&spec.name, Kind::Value, &names, access.of_store(spec), bytes_max).await;
+        self.warm.extend(keys.into_iter().take(count).map(|(_, key)| key));
+    }
+
     /// Gives a string the bytes in another replica's record, if they are from the same write.
     pub(super) fn set_bytes(&mut self, key: &Key, found: Option<&Record>) {
         let Some(position) = self.position(key.as_bytes()) else { return };
@@ -274,7 +314,10 @@ impl<'a> BatchKeys<'a> {
         let mut record = match self.pinned.get(&loaded.key) {
             // The store merges the result with whatever has arrived since.
             Some(pinned) => pinned.clone(),
-            None => path.read_local(loaded)?,
+            None => {
+                let found = path.read_local(loaded, self.warm.contains(&loaded.key))?;
+                found.in_memory().ok_or_else(|| Missing::OnDisk(loaded.key.clone()))?
+            }
         };
         if is_for_delete || (self.ignores_strings && record.as_ref().is_some_and(|record| record.as_object().is_none())) {
             record = record.map(|record| path.without_value(loaded, record));

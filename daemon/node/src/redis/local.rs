@@ -11,7 +11,7 @@ use isochrone_redis::internal::{CommandResult, NoticeLevel, Property};
 use isochrone_redis::{Batch, Command, Effect, Entry, Keyspace, NotLoaded, ScanPage, Value};
 use isochrone_replica::internal::{CachedValue, FillOrder, after_collected, delete, deleted_unread, edit, invalidated};
 use isochrone_replica::{EditStamp, Record, RedisObject};
-use isochrone_store::internal::{ReplicaStore, ReplicatedCache};
+use isochrone_store::internal::{Access, Lookup, ReplicaStore, ReplicatedCache, StoredKey};
 use isochrone_store::{CachedWrite, Durability, Placed, Write, WriteSet};
 use tokio::time::Instant;
 
@@ -58,6 +58,12 @@ pub(super) enum KeyAccess {
     Inspect,
     /// Likewise, and a string may be read as an empty one.
     Delete,
+}
+
+impl KeyAccess {
+    pub(super) fn of_store(self, spec: &NamespaceSpec) -> Access {
+        if self != Self::Use && spec.keeping == Retention::Evictable { Access::Peek } else { Access::LockedUse }
+    }
 }
 
 impl<'a> LoadedKey<'a> {
@@ -199,7 +205,9 @@ impl RedisPath {
             } else if command.only_inspects() {
                 loaded.access = KeyAccess::Inspect;
             }
-            self.load_local(&mut loaded).ok()?;
+            let stable = self.watermarks.stable();
+            let record = self.read_local(&loaded, false).ok()?.in_memory()?;
+            self.load_local_record(&mut loaded, record, stable);
             if !self.reads.states.is_complete(spec, loaded.record.as_ref()) {
                 return None;
             }
@@ -243,7 +251,7 @@ impl RedisPath {
     /// Reads a key from the local store. The caller holds the lock of its slot.
     pub(super) fn load_local(&self, loaded: &mut LoadedKey<'_>) -> Result<(), Refusal> {
         let stable = self.watermarks.stable();
-        self.load_local_record(loaded, self.read_local(loaded)?, stable);
+        self.load_local_record(loaded, self.read_local(loaded, true)?.in_memory().flatten(), stable);
         Ok(())
     }
 
@@ -268,7 +276,7 @@ impl RedisPath {
         records::without_value(self.local.flushes.apply(&loaded.spec.name, loaded.key.as_bytes(), record))
     }
 
-    pub(super) fn read_local(&self, loaded: &LoadedKey<'_>) -> Result<Option<Record>, Refusal> {
+    pub(super) fn read_local(&self, loaded: &LoadedKey<'_>, may_wait: bool) -> Result<Lookup, Refusal> {
         if let Some(max_ms) = loaded.spec.max_staleness.map(isochrone_config::Span::as_millis) {
             let age_ms = self.watermarks.age_ms(&self.local.view.load(), &loaded.spec.name).unwrap_or(u64::MAX);
             if age_ms > max_ms {
@@ -279,14 +287,12 @@ impl RedisPath {
         if loaded.access == KeyAccess::Delete
             && let Some(record) = self.store.empty_value(*slot, &spec.name, key.as_bytes())
         {
-            return Ok(Some(record));
+            return Ok(Lookup::Hit(record));
         }
-        let record = if loaded.access != KeyAccess::Use && spec.keeping == Retention::Evictable {
-            self.store.peek(*slot, &spec.name, Kind::Value, key.as_bytes())
-        } else {
-            self.store.get_uncontended(*slot, &spec.name, key.as_bytes())
-        };
-        record.map_err(|error| Refusal::Internal { detail: error.to_string().into() })
+        let key = StoredKey { slot: *slot, ns: &spec.name, kind: Kind::Value, key: key.as_bytes() };
+        let access = loaded.access.of_store(spec);
+        let found = if may_wait { self.store.read(key, access).map(Lookup::from) } else { self.store.try_read(key, access) };
+        found.map_err(|error| Refusal::Internal { detail: error.to_string().into() })
     }
 
     pub(super) fn load_record(&self, loaded: &mut LoadedKey<'_>, record: Option<Record>) {

@@ -133,6 +133,7 @@ async fn promise(context: &StoreUpkeep, frontier: &mut Frontier, head: Sequence)
 fn gauges(context: &StoreUpkeep, head: Sequence, trimmed: Sequence) {
     context.reads.copies.gauges();
     context.watching.watches.gauges();
+    metrics::gauge!("isochrone_store_flush_lag_seconds").set(context.store.flush_lag());
     metrics::gauge!("isochrone_redis_memory_bytes").set(context.redis.state.memory.used_bytes() as f64);
     metrics::gauge!("isochrone_node_log_backlog_operations").set((head.0 - trimmed.0.min(head.0)) as f64);
     for (peer, sequence) in lock(&context.operations.delivery).peers() {

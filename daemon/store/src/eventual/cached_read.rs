@@ -6,6 +6,7 @@
 use isochrone_ident::{Kind, Namespace, Slot};
 use isochrone_replica::Record;
 
+use super::lookup::{Access, StoredKey};
 use super::memory::BorrowedName;
 use crate::{ReadError, Store};
 
@@ -27,11 +28,7 @@ impl Store {
     /// # Errors
     /// [`ReadError`].
     pub fn get_uncontended(&self, slot: Slot, ns: &Namespace, key: &[u8]) -> Result<Option<Record>, ReadError> {
-        let name = BorrowedName::new(ns, Kind::Value, key);
-        let dirty = || self.shared.cache.get_dirty(slot, name).map(Some);
-        let Some(record) = self.shared.memory.lookup_in_stripe(name).or_else(dirty) else { return self.get(slot, ns, Kind::Value, key) };
-        self.shared.meters.hits.increment(1);
-        Ok(record)
+        self.read(StoredKey { slot, ns, kind: Kind::Value, key }, Access::LockedUse)
     }
 
     /// Loads what is in memory of up to 16 values into the processor's cache. It never waits, and changes nothing.

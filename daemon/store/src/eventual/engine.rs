@@ -17,6 +17,7 @@ use super::tables::{BaseTables, FORMAT, FORMAT_ROW, MARK_ROW, META, RowTable};
 use super::write_set::Changed;
 use crate::codec::{seal, unseal};
 use crate::disk::DiskHealth;
+use crate::disk_waits::DiskWaits;
 use crate::log::checkpoint::{CheckpointTables, StorageFailure};
 use crate::log::file::StoreFile;
 use crate::log::layout::FileLayout;
@@ -88,6 +89,10 @@ impl EventualEngine {
 
     pub(crate) const fn reserve(&self) -> &Arc<DiskReserve> {
         self.parts.reserve()
+    }
+
+    pub(crate) const fn waits(&self) -> &Arc<DiskWaits> {
+        self.parts.waits()
     }
 
     /// The I/O failures recorded for the tables.

@@ -16,6 +16,11 @@ pub fn describe() {
     describe_gauge!("isochrone_store_answers", "Responses stored for retried requests");
     describe_gauge!("isochrone_store_memory_bytes", Unit::Bytes, "Bytes in the memory tier, as counted against its budget");
     describe_gauge!("isochrone_store_unwritten_bytes", Unit::Bytes, "Size of evictable values not yet on disk, which a crash loses");
+    describe_gauge!(
+        "isochrone_store_flush_lag_seconds",
+        Unit::Seconds,
+        "How far the disk is behind. A crash loses the evictable writes of the last two seconds, plus this"
+    );
     describe_counter!("isochrone_store_written_back_total", "Evictable values flushed from memory to disk");
     describe_gauge!("isochrone_store_cache_file_bytes", Unit::Bytes, "Size of the files that hold evictable values, including dead ones");
     describe_gauge!(
@@ -39,6 +44,7 @@ pub fn describe() {
     describe_counter!("isochrone_store_syncs_total", "Disk syncs");
     describe_counter!("isochrone_store_memory_hits_total", "Reads served from the memory tier");
     describe_counter!("isochrone_store_memory_misses_total", "Reads that missed the memory tier");
+    describe_counter!("isochrone_store_disk_reads_total", "Reads of keys that went to an I/O thread, because they would wait for the disk");
     describe_counter!("isochrone_store_evicted_total", "Evictable records evicted to stay within their budget");
     describe_counter!("isochrone_store_refused_full_total", "Write sets rejected because the disk or its budget was full");
     describe_counter!("isochrone_store_refused_busy_total", "Write sets rejected because the commit queue was full");
@@ -75,6 +81,7 @@ impl ReadableCounter {
 pub(crate) struct EventualMeters {
     pub(crate) hits: Counter,
     pub(crate) misses: Counter,
+    pub(crate) disk_reads: Counter,
     pub(crate) evicted: ReadableCounter,
     pub(crate) refused_full: ReadableCounter,
     pub(crate) refused_busy: Counter,
@@ -110,6 +117,7 @@ impl EventualMeters {
         Self {
             hits: counter!("isochrone_store_memory_hits_total"),
             misses: counter!("isochrone_store_memory_misses_total"),
+            disk_reads: counter!("isochrone_store_disk_reads_total"),
             evicted: ReadableCounter::new(counter!("isochrone_store_evicted_total")),
             refused_full: ReadableCounter::new(counter!("isochrone_store_refused_full_total")),
             refused_busy: counter!("isochrone_store_refused_busy_total"),

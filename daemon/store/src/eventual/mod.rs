@@ -12,6 +12,7 @@ pub(crate) mod frames;
 pub(crate) mod job;
 pub(crate) mod layers;
 pub(crate) mod listing;
+pub(crate) mod lookup;
 pub(crate) mod losses;
 pub(crate) mod memory;
 pub(crate) mod meters;

@@ -8,16 +8,21 @@ use isochrone_ident::{SLOTS, Slot, lock};
 use super::cache::Cache;
 use super::digests::StoreDigests;
 use super::layers::RowLayers;
+use super::lookup::IoThreads;
 use super::memory::MemoryTier;
 use super::meters::EventualMeters;
 use super::stats::{SlotTotals, Stats};
 use super::tables::EventualLedger;
 use super::write_set::Changed;
+use crate::disk_waits::{DiskWaits, block_only_this_task};
 use crate::{Medium, Observer, ReadError, Registrar, StoreOptions, WallClock};
 
 pub(crate) struct EventualShared {
     /// The state after the last commit.
     layers: RwLock<RowLayers>,
+    /// The waits of the tables' reads, which hold `layers`.
+    pub(crate) table_waits: Arc<DiskWaits>,
+    pub(crate) io_threads: IoThreads,
     /// Held during a checkpoint.
     checkpoint_lock: Mutex<()>,
     pub(crate) memory: Arc<MemoryTier>,
@@ -51,11 +56,13 @@ pub(crate) struct EventualShared {
 }
 
 impl EventualShared {
-    pub(crate) fn new(medium: Medium, layers: RowLayers, options: &StoreOptions) -> Self {
+    pub(crate) fn new(medium: Medium, layers: RowLayers, table_waits: Arc<DiskWaits>, options: &StoreOptions) -> Self {
         let memory = Arc::new(MemoryTier::new(options.tier_bytes_max(), options.seed));
         let meters = Arc::new(EventualMeters::new());
         Self {
             layers: RwLock::new(layers),
+            table_waits,
+            io_threads: IoThreads::new(options.driver),
             checkpoint_lock: Mutex::new(()),
             cache: Arc::new(Cache::new(options, Arc::clone(&memory), Arc::clone(&meters))),
             memory,
@@ -86,7 +93,7 @@ impl EventualShared {
     pub(crate) fn read<T>(&self, read: impl Fn(&RowLayers) -> Result<T, ReadError>) -> Result<T, ReadError> {
         match read(&self.layers()) {
             Err(ReadError::Disk(_)) => {
-                drop(self.checkpoint_lock());
+                drop(block_only_this_task(|| self.checkpoint_lock()));
                 read(&self.layers())
             }
             result => result,
@@ -94,7 +101,9 @@ impl EventualShared {
     }
 
     pub(crate) fn layers(&self) -> RwLockReadGuard<'_, RowLayers> {
-        self.layers.read().unwrap_or_else(PoisonError::into_inner)
+        // A reader queues behind a writer, which may be waiting for a read from the disk.
+        let wait = |_| self.table_waits.wait_for_lock(|| self.layers.read().unwrap_or_else(PoisonError::into_inner));
+        self.layers.try_read().unwrap_or_else(wait)
     }
 
     /// Locks the layers, blocking readers.

@@ -15,8 +15,9 @@ use super::committer::EventualCommitter;
 use super::engine::{EventualEngine, EventualSegment};
 use super::job::{CommitJob, CommitListener, ForgottenRecord, QueuePermit};
 use super::layers::RowView;
+use super::lookup::{Access, StoredKey};
 use super::memory::BorrowedName;
-use super::parts::{self, Checked};
+use super::parts::Checked;
 use super::shared::EventualShared;
 use super::stats::{SlotTotals, Stats};
 use super::tables::RowTable;
@@ -55,7 +56,7 @@ impl Store {
             .map_err(|error| refused(error.to_string()))?
             .map_err(|_| medium.corrupt("the stored totals fail their checksum"))?;
         let memory_bytes_max = options.tier_bytes_max();
-        let shared = Arc::new(EventualShared::new(medium, layers, &options));
+        let shared = Arc::new(EventualShared::new(medium, layers, Arc::clone(engine.waits()), &options));
         // Cache files leave this much of the volume to data that cannot be evicted.
         let margin_bytes = 2 * engine.reserve().base_bytes();
         let keeper = CacheKeeper::open(Arc::clone(&shared.cache), &shared.medium, margin_bytes, &shared.layers(), &options)?;
@@ -153,41 +154,12 @@ impl Store {
     }
 
     /// Returns a key's record, including a tombstone or an expired value, or `None` if there is none. It never waits for a write. It tries
-    /// the memory tier, then the cache of evictable keys, then the tables.
+    /// the memory tier, then the cache of evictable keys, then the tables. It may wait for the disk.
     ///
     /// # Errors
     /// [`ReadError`].
     pub fn get(&self, slot: Slot, ns: &Namespace, kind: Kind, key: &[u8]) -> Result<Option<Record>, ReadError> {
-        let name = BorrowedName::new(ns, kind, key);
-        let memory = &self.shared.memory;
-        let missed = match memory.lookup(name) {
-            Ok(record) => {
-                self.shared.meters.hits.increment(1);
-                return Ok(record);
-            }
-            Err(missed) => missed,
-        };
-        let ticket = memory.ticket(name);
-        let cached = self.shared.cache.get(slot, name, &missed);
-        if let Some(CachedRecord::Dirty(record)) = cached {
-            self.shared.meters.hits.increment(1);
-            return Ok(Some(record));
-        }
-        self.shared.meters.misses.increment(1);
-        let record = match cached.and_then(CachedRecord::into_record) {
-            Some(record) => Some(record),
-            None => {
-                let in_cache = || self.shared.cache.get(slot, name, &missed)?.into_record();
-                self.find_in_tables(slot, (ns, kind, key), parts::load)?.or_else(in_cache)
-            }
-        };
-        if record.is_none()
-            && let Some(spilled) = self.spilled(slot, name)?
-        {
-            return Ok(Some(spilled));
-        }
-        memory.fill(ticket, name, record.as_ref());
-        Ok(record)
+        self.read(StoredKey { slot, ns, kind, key }, Access::Use)
     }
 
     /// Call this after missing the key in the cache. A record is spilled before its entry is removed.
@@ -222,7 +194,7 @@ impl Store {
         }
     }
 
-    fn find_in_tables<T>(
+    pub(crate) fn find_in_tables<T>(
         &self,
         slot: Slot,
         (ns, kind, key): (&Namespace, Kind, &[u8]),

@@ -5,13 +5,14 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use redb::backends::FileBackend;
 use redb::{BackendError, Builder, Database, DatabaseError, StorageBackend};
 
 use super::direct::{DirectFile, is_refused};
 use super::layout::{FileLayout, PAGE_BYTES};
 use super::reserve::DiskReserve;
+use crate::data_file::{DataFile, RealFile};
 use crate::disk::{DiskHealth, WatchedBackend, is_full, open_file};
+use crate::disk_waits::DiskWaits;
 use crate::sim_disk::SimDirectory;
 use crate::volume::allocate;
 use crate::{Medium, OpenError};
@@ -44,7 +45,7 @@ impl StoreFile {
                 (backend(file), backend(other), blocks)
             }
             Medium::Simulated(disk) => {
-                let handle = || Arc::new(disk.backend()) as Arc<dyn StorageBackend>;
+                let handle = || Arc::new(disk.main_file()) as Arc<dyn DataFile>;
                 (handle(), handle(), FileBlocks::Simulated(disk.directory()))
             }
         };
@@ -64,12 +65,18 @@ impl StoreFile {
         if is_truncated(layout.tables_at()) {
             return Err(no_store());
         }
-        let tables = FileTail { inner: tables, from: layout.tables_at(), reserve: Arc::new(DiskReserve::open(medium)) };
+        let reserve = Arc::new(DiskReserve::open(medium));
+        let tables = FileTail { inner: tables, from: layout.tables_at(), reserve, waits: Arc::default() };
         Ok(Self { log, blocks: Arc::new(blocks), path, tables, layout })
     }
 
     pub(crate) const fn reserve(&self) -> &Arc<DiskReserve> {
         &self.tables.reserve
+    }
+
+    /// The waits of the tables' reads.
+    pub(crate) const fn waits(&self) -> &Arc<DiskWaits> {
+        &self.tables.waits
     }
 
     /// Returns the WAL's handle to the file.
@@ -160,16 +167,17 @@ impl LogFile {
     }
 }
 
-fn backend(file: File) -> Arc<dyn StorageBackend> {
-    Arc::new(FileBackend::new(file))
+fn backend(file: File) -> Arc<dyn DataFile> {
+    Arc::new(RealFile(file))
 }
 
 /// The part of a file that starts at an offset. It takes no locks, because the whole file is already locked.
 #[derive(Debug, Clone)]
 struct FileTail {
-    inner: Arc<dyn StorageBackend>,
+    inner: Arc<dyn DataFile>,
     from: u64,
     reserve: Arc<DiskReserve>,
+    waits: Arc<DiskWaits>,
 }
 
 impl StorageBackend for FileTail {
@@ -178,7 +186,10 @@ impl StorageBackend for FileTail {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
-        self.inner.read(self.from + offset, out)
+        if self.inner.read_without_waiting(self.from + offset, out) {
+            return Ok(());
+        }
+        self.waits.wait(|| self.inner.read(self.from + offset, out))
     }
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {

@@ -60,6 +60,27 @@ fn e11_keys_that_are_read_survive_turnovers_whether_they_are_in_memory_or_on_dis
 }
 
 #[test]
+fn e11_large_values_that_are_never_read_do_not_evict_small_ones_in_use() {
+    run_paused(async {
+        let store = World::default().open_with(StoreOptions { evictable_bytes_max: 4 << 20, ..World::default().options() });
+        for turn in 0..30 {
+            let mut missed = 0;
+            for text in (0..2000).map(|number| format!("small-{number}")) {
+                if read(&store, "cache", &text).is_none() {
+                    missed += 1;
+                    cache(&store, &text, live(1, vec![0; 50])).await;
+                }
+            }
+            assert!(turn == 0 || missed == 0, "{missed} misses in turn {turn}");
+            for number in 0..10 {
+                cache(&store, &format!("large-{turn}-{number}"), live(1, vec![0; 60_000])).await;
+            }
+        }
+        assert!(store.stats().evicted > 200);
+    });
+}
+
+#[test]
 fn e11_expired_entries_are_evicted_first_and_reported_once_the_skew_has_passed() {
     run_paused(async {
         let world = World::default();

@@ -187,27 +187,6 @@ fn e11_a_value_that_is_not_rewritten_is_durable_after_some_seconds() {
 }
 
 #[test]
-fn e11_flushes_slow_down_under_heavy_writes_and_catch_up_afterwards() {
-    /// How many bytes of 6,000 idle values are flushed in 3 s, while another key is written this often every 10 ms.
-    async fn flushed_beside(writes: u64) -> u64 {
-        let world = World::default();
-        let store = world.open_with(StoreOptions { memory_bytes_max: 64 << 20, evictable_bytes_max: 8 << 20, ..world.options() });
-        (0..6_000).for_each(|number| put_in_memory(&store, &format!("idle-{number}"), live(1, "v")).expect("there is room"));
-        for step in 0..300 {
-            (0..writes).for_each(|n| put_in_memory(&store, "hot", live(2 + step * writes + n, "v")).expect("there is room"));
-            sleep(Duration::from_millis(10)).await;
-        }
-        let flushed = store.stats().evictable_bytes - store.stats().unwritten_bytes;
-        sleep(Duration::from_secs(20)).await;
-        assert_eq!((store.stats().unwritten_bytes, store.stats().evictable_keys), (0, 6_001));
-        flushed
-    }
-    let light = run_paused(flushed_beside(10));
-    let heavy = run_paused(flushed_beside(200));
-    assert!(heavy > 0 && heavy * 3 < light, "{heavy} bytes were flushed under heavy load, and {light} under light load");
-}
-
-#[test]
 fn e5_a_dirty_value_is_reported_after_it_is_logged_and_observed() {
     run_paused(async {
         let world = World::default();
@@ -397,7 +376,7 @@ fn r1_the_edits_of_a_redis_object_are_merged_whether_it_is_dirty_or_on_disk() {
 }
 
 #[test]
-fn e11_values_that_were_rewritten_are_flushed_at_the_full_rate_once_they_are_idle() {
+fn e11_values_that_were_rewritten_are_flushed_within_two_seconds() {
     run_paused(async {
         let world = World::default();
         let store = world.open_with(StoreOptions { memory_bytes_max: 64 << 20, ..world.options() });
@@ -409,8 +388,7 @@ fn e11_values_that_were_rewritten_are_flushed_at_the_full_rate_once_they_are_idl
             }
             sleep(Duration::from_millis(20)).await;
         }
-        // A second to become due, a second to prove idle, and a second and a half at 40,000 a second.
-        sleep(Duration::from_millis(3_700)).await;
+        sleep(Duration::from_millis(1_500)).await;
         assert_eq!(store.stats().unwritten_bytes, 0);
     });
 }

@@ -5,6 +5,7 @@ mod cache_files;
 mod cache_replica;
 mod digests;
 mod direct_writes;
+mod lookups;
 mod migration;
 mod parts;
 mod power_loss;

@@ -25,7 +25,7 @@ const KEYS_ONLY_FILE: &str = "[[namespace]]\nname = \"cache\"\nmode = \"eventual
 ///
 /// Of each 300 seeds, the second hundred has pages whose deadline is stored apart, and the third has `replicate = "keys"` too.
 /// Every third has more regions than replicas. In every seventh, an outage exceeds what the daemons keep for an absent member.
-/// Alternate tens of seeds invalidate tags and prefixes.
+/// Alternate tens of seeds invalidate tags and prefixes. In every fifth, a read from disk takes 2 ms.
 #[must_use]
 pub fn run(seed: u64, mutation: Option<Mutation>) -> (Report, u64) {
     run_clients(seed, mutation, true)
@@ -60,6 +60,9 @@ fn run_clients(seed: u64, mutation: Option<Mutation>, uses_fill_tokens: bool) ->
         |_, _, _| (),
         async move |scenario| {
             lock(&scenario.world.budgets).extend((0..2 * regions).map(|daemon| (daemon, (budgets[daemon % regions], 16 << 20))));
+            if seed.is_multiple_of(5) {
+                lock(&scenario.world.disks).iter().for_each(|disks| disks.store.slow_reads(Duration::from_millis(2)));
+            }
             // A delete wins by time, so the clocks must differ by less than a write needs to arrive.
             lock(&scenario.world.clocks).iter_mut().for_each(|clock| clock.offset_us /= 4);
             scenario.settle_with_slots().await;

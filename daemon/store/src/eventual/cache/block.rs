@@ -284,9 +284,8 @@ pub(crate) struct FlushedValue {
 }
 
 impl FlushedValue {
-    pub(super) fn read(file: &dyn StorageBackend, at: Location, name: BorrowedName<'_>, version: Version) -> io::Result<Self> {
-        let mut bytes = vec![0; at.length as usize];
-        file.read(at.offset.into(), &mut bytes)?;
+    /// Checks the bytes at a record's location.
+    pub(super) fn verify(bytes: Vec<u8>, name: BorrowedName<'_>, version: Version) -> io::Result<Self> {
         match bytes.split_first_chunk() {
             Some((checksum, body)) if *checksum == value_checksum(name, version.hlc, body) => Ok(Self { version, bytes }),
             _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the value fails its checksum")),
@@ -334,7 +333,9 @@ mod tests {
         file.write(0, bytes).expect("memory");
         let mut buffer = Vec::new();
         let Ok((records, _)) = read_heads(&file, salt, START, &mut buffer) else { return Vec::new() };
-        let values = records.iter().filter_map(|record| FlushedValue::read(&file, record.location, record.name, record.head.version).ok());
+        let value_at = |at: Location| bytes[at.offset as usize..][..at.length as usize].to_vec();
+        let values =
+            records.iter().filter_map(|record| FlushedValue::verify(value_at(record.location), record.name, record.head.version).ok());
         values.map(|value| value.stored().and_then(|stored| stored.to_record()).expect("it passed its checksum")).collect()
     }
 

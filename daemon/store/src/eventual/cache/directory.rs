@@ -5,17 +5,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use redb::StorageBackend;
-use redb::backends::FileBackend;
-
 use super::block::FileId;
 use crate::Medium;
+use crate::data_file::{DataFile, RealFile};
 use crate::disk::sync_directory;
 use crate::sim_disk::SimDirectory;
 
 const EXTENSION: &str = ".entries-v1";
 
-pub(super) type FileHandle = Arc<dyn StorageBackend>;
+pub(super) type FileHandle = Arc<dyn DataFile>;
 
 /// Returns the directory that holds the cache files of the store at `store`.
 #[must_use]
@@ -60,7 +58,7 @@ impl CacheDirectory {
 
     pub(super) fn open(&self, id: FileId) -> io::Result<FileHandle> {
         match self {
-            Self::Real(directory) => Ok(Arc::new(FileBackend::new(File::open(path_of(directory, id))?))),
+            Self::Real(directory) => Ok(Arc::new(RealFile(File::open(path_of(directory, id))?))),
             Self::Simulated(directory) => Ok(Arc::new(directory.open(id.get()))),
         }
     }
@@ -76,7 +74,7 @@ impl CacheDirectory {
             sync_directory(directory)?;
         }
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path_of(directory, id))?;
-        Ok(Arc::new(FileBackend::new(file)))
+        Ok(Arc::new(RealFile(file)))
     }
 
     pub(super) fn remove(&self, id: FileId) -> io::Result<()> {

@@ -11,6 +11,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::block::{EntryHead, Location};
 use super::policies::CachePolicy;
+use super::queued_size::QueuedSize;
 use super::usage::CacheUsage;
 use super::uses::Credits;
 use super::uses::UseReport;
@@ -140,11 +141,13 @@ pub(super) fn find_tag(tags: &[u16], tag: u16, is_it: impl Fn(usize) -> bool) ->
 }
 
 /// Refers to an entry for as long as it exists. A ticket that outlives its entry almost always refers to none.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy)]
 pub(super) struct Ticket {
     pub(super) slot: Slot,
     pub(super) tag: u16,
     stamp: u8,
+    /// For the eviction queues.
+    pub(super) size: QueuedSize,
 }
 
 /// What memory has of a flushed entry.
@@ -220,7 +223,8 @@ impl SlotEntries {
     }
 
     pub(super) fn ticket(&self, slot: Slot, position: usize) -> Ticket {
-        Ticket { slot, tag: self.tags[position], stamp: self.states[position].stamp }
+        let EntryState { stamp, cost, .. } = self.states[position];
+        Ticket { slot, tag: self.tags[position], stamp, size: QueuedSize::of(cost) }
     }
 
     fn find_by_tag(&self, tag: u16, is_it: impl Fn(usize) -> bool) -> Option<usize> {

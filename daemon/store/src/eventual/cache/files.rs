@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 
-use redb::StorageBackend;
 use serde::{Deserialize, Serialize};
 
 use super::block::{BlockBuilder, BlockPosition, EntryHead, FileId, Location};
@@ -12,6 +11,7 @@ use super::directory::{CacheDirectory, FileHandle};
 use super::liveness::LiveBits;
 use crate::Medium;
 use crate::codec::{seal, unseal};
+use crate::data_file::DataFile;
 use crate::eventual::layers::{RowLayer, RowLayers};
 use crate::eventual::tables::RowTable;
 
@@ -76,7 +76,7 @@ fn weight_of(at: Location) -> u64 {
 /// The files of one stream that need a sync. It can run on another thread.
 pub(super) struct SyncJob {
     /// A file that is deleted in the meantime is skipped.
-    files: Vec<Weak<dyn StorageBackend>>,
+    files: Vec<Weak<dyn DataFile>>,
     /// Set if one of the files is new.
     directory: Option<CacheDirectory>,
 }

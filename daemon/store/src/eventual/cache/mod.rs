@@ -3,11 +3,11 @@
 //! ```text
 //!   write ──> dirty entry: the whole record in memory ──> acknowledged
 //!               │   └─ 1 ms later a commit registers it: appends to the operation log, notifies the observer, kills the older record
-//!               └─ idle for a second, or memory is low ──> flushed entry: the value in a cache file, the rest in memory
+//!               └─ it has been idle, or memory is low ──> flushed entry: the value in a cache file, the rest in memory
 //! ```
 //!
-//! Every key is in memory, so listings, eviction and expiry read no file. Data that may be lost need not wait for the disk or pay for it:
-//! most of it is replaced, evicted or expired before it is flushed.
+//! Every key is in memory, so listings, eviction and expiry read no file. Data that may be lost need not wait for the disk, and a key
+//! that keeps changing is not written to it.
 //!
 //! This module has what readers and writers use. They insert and replace entries under the lock of their slot. Everything else is done by
 //! the committer's [`CacheKeeper`].
@@ -30,6 +30,7 @@ mod liveness;
 mod namespaces;
 mod pending;
 mod policies;
+mod queued_size;
 mod reads;
 mod spill;
 pub(crate) mod spilled_rows;
@@ -47,12 +48,14 @@ use bytes::Bytes;
 use isochrone_ident::{Namespace, SLOTS, Slot, Version, lock};
 use isochrone_replica::internal::{evicted_through, evicts_edits, replaces};
 use isochrone_replica::{Live, Record, State, is_object_version};
+use tokio::time::Instant;
 
 use super::layers::RowLayers;
 use super::losses::CacheLosses;
 use super::memory::{BorrowedName, MemoryTier, PACKED_BYTES_MAX};
 use super::meters::EventualMeters;
 use crate::StoreOptions;
+use crate::disk_waits::DiskWaits;
 pub(crate) use block::EntryHead;
 pub use digests::CacheCut;
 pub use directory::cache_directory;
@@ -67,7 +70,7 @@ use pending::PendingQueue;
 pub(crate) use pending::{ClaimedValue, ClaimedWrite, PendingFacts, PendingWrite};
 use policies::CachePolicies;
 pub use policies::CachePolicy;
-pub(crate) use reads::{CachedRecord, SweepFilter};
+pub(crate) use reads::{CacheRead, CachedRecord, SweepFilter};
 use spill::SpillMarks;
 use spilled_rows::SpillIndex;
 use usage::{CacheUsage, UsageTotals};
@@ -82,6 +85,10 @@ pub(crate) struct Cache {
     slots: Box<[Mutex<SlotEntries>]>,
     usage: UsageTotals,
     files: FileHandles,
+    /// The waits of the reads that hold a slot's lock. A client's read does not.
+    locked_waits: DiskWaits,
+    /// When the next flush is due, or the sync in progress was.
+    pub(crate) flush_due: Mutex<Option<Instant>>,
     cursors: ListingCursors,
     /// The entries that readers have found to be damaged. The next commit removes them, because their file may be readable again later.
     damaged: Mutex<Vec<Ticket>>,
@@ -125,6 +132,8 @@ impl Cache {
             slots: (0..SLOTS).map(|_| Mutex::default()).collect(),
             usage: UsageTotals::default(),
             files: FileHandles::default(),
+            locked_waits: DiskWaits::default(),
+            flush_due: Mutex::default(),
             cursors: ListingCursors::new(),
             damaged: Mutex::default(),
             namespaces: CacheNamespaces::default(),
@@ -149,7 +158,8 @@ impl Cache {
     }
 
     fn lock(&self, slot: Slot) -> MutexGuard<'_, SlotEntries> {
-        lock(&self.slots[slot.index()])
+        let entries = &self.slots[slot.index()];
+        entries.try_lock().unwrap_or_else(|_| self.locked_waits.wait_for_lock(|| lock(entries)))
     }
 
     /// Locks a slot, unless the cache has never had an entry.

@@ -10,8 +10,10 @@ use isochrone_replica::{Causes, Entry, Live, Record};
 
 use super::Cache;
 use super::block::{EntryHead, FlushedValue};
+use super::directory::FileHandle;
 use super::entries::{EntryFlags, FlushedEntry, NEVER, SlotEntries, Ticket, second_of};
 use super::touch::Touch;
+use crate::disk_waits::block_only_this_task;
 use crate::eventual::cached_read::{PREFETCH_KEYS, PrefetchList, touch};
 use crate::eventual::memory::{BorrowedName, CacheMiss, CopyArena};
 use crate::{Before, Page};
@@ -39,6 +41,13 @@ impl CachedRecord {
     }
 }
 
+/// The result of looking for a key in the cache.
+pub(crate) enum CacheRead {
+    Found(CachedRecord),
+    Absent,
+    OnDisk,
+}
+
 /// Limits a scan to the entries that garbage collection may drop or prune.
 #[derive(Clone, Copy)]
 pub(crate) struct SweepFilter<'a> {
@@ -48,43 +57,99 @@ pub(crate) struct SweepFilter<'a> {
 }
 
 impl Cache {
-    /// Reads the record at `position`. If its file does not return it, the entry becomes a loss (C10).
+    /// Reads the record at `position`, and keeps the slot locked even while it waits for the disk. If its file does not return it, the
+    /// entry becomes a loss (C10).
     pub(super) fn read_at(&self, slot: Slot, entries: &mut SlotEntries, position: usize) -> Option<CachedRecord> {
         let Some(flushed) = entries.flushed_at(position) else {
             return entries.copy_at(position).map(CachedRecord::Dirty);
         };
-        let at = flushed.location;
-        match self.read_flushed(entries.name_at(position), &flushed) {
-            Ok(record) => Some(record),
-            Err(error) => {
-                tracing::debug!(file = %at.file, offset = at.offset, %error, "cannot read a cache entry; it is a miss");
-                self.meters.cache_damaged.increment(1);
-                self.losses.record();
-                self.memory.invalidate(entries.name_at(position));
-                entries.state_mut(position).flags.set(EntryFlags::DAMAGED, true);
-                lock(&self.damaged).push(entries.ticket(slot, position));
-                None
+        let bytes = match self.bytes_in_memory(&flushed) {
+            Some(bytes) => Ok(bytes),
+            None => self.locked_waits.wait(|| self.bytes_from_disk(&flushed)),
+        };
+        let record = bytes.and_then(|bytes| flushed_record(bytes, entries.name_at(position), &flushed));
+        record.inspect_err(|error| self.mark_damaged(slot, entries, position, error)).ok()
+    }
+
+    fn mark_damaged(&self, slot: Slot, entries: &mut SlotEntries, position: usize, error: &io::Error) {
+        tracing::debug!(location = ?entries.location_at(position), %error, "cannot read a cache entry; it is a miss");
+        self.meters.cache_damaged.increment(1);
+        self.losses.record();
+        self.memory.invalidate(entries.name_at(position));
+        entries.state_mut(position).flags.set(EntryFlags::DAMAGED, true);
+        lock(&self.damaged).push(entries.ticket(slot, position));
+    }
+
+    fn file_of(&self, flushed: &FlushedEntry) -> Option<FileHandle> {
+        self.files.read().unwrap_or_else(PoisonError::into_inner).get(&flushed.location.file).cloned()
+    }
+
+    fn bytes_in_memory(&self, flushed: &FlushedEntry) -> Option<Vec<u8>> {
+        let mut bytes = vec![0; flushed.location.length as usize];
+        self.file_of(flushed)?.read_without_waiting(flushed.location.offset.into(), &mut bytes).then_some(bytes)
+    }
+
+    fn bytes_from_disk(&self, flushed: &FlushedEntry) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; flushed.location.length as usize];
+        self.file_of(flushed).ok_or(io::ErrorKind::NotFound)?.read(flushed.location.offset.into(), &mut bytes)?;
+        Ok(bytes)
+    }
+
+    /// Reads a key's record. The slot is not locked while its file is read.
+    ///
+    /// With `missed`, which the memory tier has returned, the read is a use. A frequently read dirty record is then promoted to the hot
+    /// copies.
+    pub(crate) fn read(&self, slot: Slot, name: BorrowedName<'_>, missed: Option<&CacheMiss>, may_wait: bool) -> CacheRead {
+        loop {
+            let Some(mut entries) = self.lock_if_used(slot) else { return CacheRead::Absent };
+            entries.prefetch_tags();
+            let Some(position) = entries.intact(name) else { return CacheRead::Absent };
+            let flushed = entries.flushed_at(position);
+            let bytes = flushed.as_ref().and_then(|flushed| self.bytes_in_memory(flushed));
+            if flushed.is_some() && bytes.is_none() && !may_wait {
+                return CacheRead::OnDisk;
+            }
+            if missed.is_some() {
+                let state = entries.state_mut(position);
+                state.credits.add_local(1);
+                state.flags.set(EntryFlags::READ, true);
+            }
+            let Some(flushed) = flushed else {
+                let Some(record) = entries.copy_at(position) else { return CacheRead::Absent };
+                if let Some(missed) = missed {
+                    self.memory.promote(missed, name, &record);
+                }
+                return CacheRead::Found(CachedRecord::Dirty(record));
+            };
+            drop(entries);
+            let bytes = bytes.map_or_else(|| block_only_this_task(|| self.bytes_from_disk(&flushed)), Ok);
+            let error = match bytes.and_then(|bytes| flushed_record(bytes, name, &flushed)) {
+                Ok(record) => return CacheRead::Found(record),
+                Err(error) => error,
+            };
+            // The record may have moved since, and its file may be gone.
+            let mut entries = self.lock(slot);
+            let is_unmoved = |position: &usize| entries.flushed_at(*position).is_some_and(|now| now.location == flushed.location);
+            if let Some(position) = entries.intact(name).filter(is_unmoved) {
+                self.mark_damaged(slot, &mut entries, position, &error);
             }
         }
     }
 
-    fn read_flushed(&self, name: BorrowedName<'_>, flushed: &FlushedEntry) -> io::Result<CachedRecord> {
-        let file = self.files.read().unwrap_or_else(PoisonError::into_inner).get(&flushed.location.file).cloned();
-        let file = file.ok_or(io::ErrorKind::NotFound)?;
-        let read = |version| FlushedValue::read(&*file, flushed.location, name, version).map(CachedRecord::Flushed);
-        if flushed.touch.is_empty() {
-            return read(flushed.head.version);
-        }
-        let touch = Touch::decode(&flushed.touch).ok_or(io::ErrorKind::InvalidData)?;
-        let record = read(touch.written)?.into_record().and_then(|written| touch.apply(&written));
-        Ok(CachedRecord::Touched(record.ok_or(io::ErrorKind::InvalidData)?))
-    }
-
     /// Returns a key's record. That does not count as a use.
     pub(crate) fn peek(&self, slot: Slot, name: BorrowedName<'_>) -> Option<CachedRecord> {
-        let mut entries = self.lock_if_used(slot)?;
-        let position = entries.intact(name)?;
-        self.read_at(slot, &mut entries, position)
+        match self.read(slot, name, None, true) {
+            CacheRead::Found(record) => Some(record),
+            CacheRead::Absent | CacheRead::OnDisk => None,
+        }
+    }
+
+    /// Whether reading a key would wait for the disk, or `None` if it has no entry.
+    pub(crate) fn is_on_disk(&self, slot: Slot, name: BorrowedName<'_>) -> Option<bool> {
+        let entries = self.lock_if_used(slot)?;
+        let flushed = entries.flushed_at(entries.intact(name)?);
+        drop(entries);
+        Some(flushed.is_some_and(|flushed| self.bytes_in_memory(&flushed).is_none()))
     }
 
     /// Returns an empty value with a key's version and deadline, if the key is known to be a value without a content type.
@@ -96,28 +161,14 @@ impl Cache {
         Some(Record::live(copy.version, Live { value: Bytes::new(), content_type: None, expires_at: copy.expires_at() }))
     }
 
-    /// Returns a key's record, and counts a use. A frequently read dirty record is promoted to the hot copies of the memory tier, whose
-    /// lookup returned `missed`.
-    pub(crate) fn get(&self, slot: Slot, name: BorrowedName<'_>, missed: &CacheMiss) -> Option<CachedRecord> {
-        let mut entries = self.lock_if_used(slot)?;
-        entries.prefetch_tags();
-        let position = entries.intact(name)?;
-        let state = entries.state_mut(position);
-        state.credits.add_local(1);
-        state.flags.set(EntryFlags::READ, true);
-        let found = self.read_at(slot, &mut entries, position)?;
-        if let CachedRecord::Dirty(record) = &found {
-            self.memory.promote(missed, name, record);
-        }
-        Some(found)
-    }
-
-    /// Like [`Self::get`], but only for a dirty record, and without promoting it.
-    pub(crate) fn get_dirty(&self, slot: Slot, name: BorrowedName<'_>) -> Option<Record> {
+    /// Returns a key's record if it is dirty.
+    pub(crate) fn dirty_record(&self, slot: Slot, name: BorrowedName<'_>, is_use: bool) -> Option<Record> {
         let mut entries = self.lock_if_used(slot)?;
         entries.prefetch_tags();
         let position = entries.position_of(name).filter(|position| !entries.has(*position, EntryFlags::FLUSHED))?;
-        entries.state_mut(position).credits.add_local(1);
+        if is_use {
+            entries.state_mut(position).credits.add_local(1);
+        }
         entries.copy_at(position)
     }
 
@@ -237,8 +288,8 @@ impl Cache {
                 return page;
             }
             let Some((ns, kind, key)) = entries.name_at(position).parse() else { break };
-            let found = self.read_at(slot, &mut entries, position);
             drop(entries);
+            let found = self.peek(slot, BorrowedName::new(&ns, kind, key.as_bytes()));
             page.next = Some((ns.clone(), kind, key.clone()));
             if let Some(record) = found.and_then(CachedRecord::into_record) {
                 bytes += key.as_bytes().len() + record.bytes();
@@ -247,6 +298,15 @@ impl Cache {
         }
         Page { next: None, ..page }
     }
+}
+
+fn flushed_record(bytes: Vec<u8>, name: BorrowedName<'_>, flushed: &FlushedEntry) -> io::Result<CachedRecord> {
+    if flushed.touch.is_empty() {
+        return FlushedValue::verify(bytes, name, flushed.head.version).map(CachedRecord::Flushed);
+    }
+    let touch = Touch::decode(&flushed.touch).ok_or(io::ErrorKind::InvalidData)?;
+    let written = CachedRecord::Flushed(FlushedValue::verify(bytes, name, touch.written)?).into_record();
+    Ok(CachedRecord::Touched(written.and_then(|written| touch.apply(&written)).ok_or(io::ErrorKind::InvalidData)?))
 }
 
 /// Returns the first intact entry from `start` on that the filter accepts.

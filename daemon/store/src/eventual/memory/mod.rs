@@ -118,6 +118,12 @@ impl MemoryTier {
         self.lock(stripe_of(hash)).copies.find(name, hash)
     }
 
+    /// Like [`Self::lookup_in_stripe`], without counting a use.
+    pub(crate) fn peek(&self, name: BorrowedName<'_>) -> Option<Option<Record>> {
+        let hash = self.hasher.hash_one(name);
+        self.lock(stripe_of(hash)).copies.peek(name, hash)
+    }
+
     /// Returns how often a copy was read since the last call, up to 3. A hot copy counts only a sample of its reads, so it is dropped,
     /// and the next read is sure to count.
     pub(crate) fn take_hits(&self, name: BorrowedName<'_>) -> u8 {

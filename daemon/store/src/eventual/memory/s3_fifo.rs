@@ -153,6 +153,12 @@ impl StripeCopies {
         arena.record(ring.copies[at.place()])
     }
 
+    /// Like [`Self::find`], without counting a use.
+    pub(super) fn peek(&self, name: BorrowedName<'_>, hash: u64) -> Option<Option<Record>> {
+        let at = self.position_of(name, hash)?;
+        self.rings.arena.record(self.rings.by_kind[at.kind() as usize].copies[at.place()])
+    }
+
     /// Returns a copy's credits, and resets them.
     pub(super) fn take_credits(&mut self, name: BorrowedName<'_>, hash: u64) -> u8 {
         self.position_of(name, hash).map_or(0, |at| std::mem::take(&mut self.rings.of(at.kind()).credits[at.place()]))

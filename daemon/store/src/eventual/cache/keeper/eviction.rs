@@ -129,7 +129,7 @@ impl CacheKeeper {
             self.queues.keep_ghost(&self.cache, entries, position);
         }
         if credits.local() > 0 || (may_drop_bytes && self.drop_bytes(ticket.slot, entries, position).is_some()) || credits.shared() > 0 {
-            self.queues.push_main(ticket, entries.states()[position].flags);
+            self.queues.push_main(entries.ticket(ticket.slot, position), entries.states()[position].flags);
             return false;
         }
         if candidate != Candidate::Overdue {

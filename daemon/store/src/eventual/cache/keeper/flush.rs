@@ -1,100 +1,48 @@
 //! Flushes: moving the values of dirty entries to cache files.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-use isochrone_ident::Slot;
+use isochrone_ident::{Slot, lock};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
 
-use super::{CacheKeeper, purge, push};
+use super::CacheKeeper;
+use super::flush_queue::{PERIOD, SYNC_PERIOD};
 use crate::Driver;
 use crate::codec::encode;
-use crate::eventual::cache::Cache;
 use crate::eventual::cache::entries::{EntryFlags, FlushedEntry, SlotEntries, Ticket};
 use crate::eventual::cache::files::Stream;
 use crate::eventual::cache::touch::{REWRITTEN_BYTES_MAX, Touch};
 use crate::eventual::cached_read::PREFETCH_KEYS;
 
-/// The period of background flushes.
-const PERIOD: Duration = Duration::from_millis(50);
-/// An entry is flushed once it has not been written for this many periods.
-const IDLE_PERIODS: usize = 20;
-const FLUSHES_PER_PERIOD: usize = 2_000;
-/// With more writes than this in a period, most flushed values would soon be written again. Fewer are flushed until the load falls.
-const BUSY_WRITES: usize = 500;
-const BUSY_FLUSHES_PER_PERIOD: usize = 20;
-/// A period examines this many tickets for each flush that it may make, because those of rewritten entries are only queued again.
-const STEPS_PER_FLUSH: usize = 10;
 /// The approximate maximum number of bytes that one commit flushes.
 const FLUSH_BYTES_MAX: u64 = 8 << 20;
 /// A collection of this size stays in the memory tier after its flush. Its next command would otherwise decode all of it.
 const KEPT_COLLECTION_BYTES_MIN: u32 = 64 << 10;
-/// How often flushed values are synced.
-const SYNC_PERIOD: Duration = Duration::from_secs(1);
 
-/// The dirty entries, oldest first.
-pub(super) struct FlushQueue {
-    tickets: VecDeque<Ticket>,
-    /// How many were queued in each of the latest periods, this one first, and the sum of those.
-    queued: [usize; IDLE_PERIODS],
-    young: usize,
-    next_period_at: Option<Instant>,
-    /// The direct writes in this period.
-    pub(super) recent_writes: usize,
+/// The syncs of flushed values.
+pub(super) struct BackgroundSync {
     driver: Driver,
-    sync: Option<JoinHandle<()>>,
-    synced_at: Instant,
+    running: Option<JoinHandle<()>>,
+    began: Instant,
+    /// When the keeper last looked for flushes and syncs to do.
+    checked: Instant,
 }
 
-impl FlushQueue {
+impl BackgroundSync {
     pub(super) fn new(driver: Driver) -> Self {
-        Self {
-            tickets: VecDeque::new(),
-            queued: [0; IDLE_PERIODS],
-            young: 0,
-            next_period_at: None,
-            recent_writes: 0,
-            driver,
-            sync: None,
-            synced_at: Instant::now(),
+        Self { driver, running: None, began: Instant::now(), checked: Instant::now() }
+    }
+
+    fn is_running(&self) -> bool {
+        self.running.as_ref().is_some_and(|sync| !sync.is_finished())
+    }
+
+    async fn finish(&mut self) {
+        if let Some(sync) = self.running.take() {
+            drop(sync.await);
         }
-    }
-
-    pub(super) fn push(&mut self, ticket: Ticket) {
-        push(&mut self.tickets, ticket);
-        self.queued[0] += 1;
-        self.young += 1;
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.tickets.is_empty()
-    }
-
-    pub(super) fn purge(&mut self, cache: &Cache, steps: usize) {
-        purge(&mut self.tickets, cache, steps);
-    }
-
-    /// Starts the next period if that is due. Returns how many idle entries may be flushed now.
-    fn advance(&mut self, has_work: bool) -> usize {
-        if !has_work {
-            self.next_period_at = None;
-            return 0;
-        }
-        let now = Instant::now();
-        if *self.next_period_at.get_or_insert(now + PERIOD) > now {
-            return 0;
-        }
-        self.next_period_at = Some(now + PERIOD);
-        self.queued.rotate_right(1);
-        self.young -= std::mem::take(&mut self.queued[0]);
-        if std::mem::take(&mut self.recent_writes) > BUSY_WRITES { BUSY_FLUSHES_PER_PERIOD } else { FLUSHES_PER_PERIOD }
-    }
-
-    fn pop(&mut self, is_urgent: bool) -> Option<Ticket> {
-        if is_urgent || self.tickets.len() > self.young { self.tickets.pop_front() } else { None }
     }
 }
 
@@ -105,34 +53,37 @@ fn may_flush(entries: &SlotEntries, position: usize) -> bool {
 
 impl CacheKeeper {
     /// When [`CacheKeeper::maintain`] has background flushes or a sync to do.
-    pub(crate) const fn flush_at(&self) -> Option<Instant> {
-        self.flushes.next_period_at
+    pub(crate) fn flush_at(&self) -> Option<Instant> {
+        let has_sync = self.sync.running.is_some() || self.files.needs_sync(Stream::Background);
+        let due = self.flushes.due().into_iter().chain(has_sync.then_some(self.sync.began + SYNC_PERIOD)).min()?;
+        Some(due.max(self.sync.checked + PERIOD))
+    }
+
+    /// Whether an entry must be flushed now, and may be.
+    pub(super) fn has_flush_to_do(&self, now: Instant) -> bool {
+        let is_due = || !self.failures.is_paused() && self.flushes.due().is_some_and(|due| due <= now);
+        self.has_dirty_entries() && (is_due() || self.is_flush_urgent())
     }
 
     pub(super) fn is_flush_urgent(&self) -> bool {
         self.cache.is_closing.load(Ordering::Relaxed) || self.cache.is_memory_low()
     }
 
-    /// Flushes idle entries. While memory is low, it examines up to `steps` entries of any age.
+    /// Examines up to `steps` entries that are due, or of any age while memory is low. Flushes those that have been idle.
     pub(super) fn flush(&mut self, steps: usize) {
         let cache = Arc::clone(&self.cache);
-        let has_work = !self.flushes.is_empty() || self.files.needs_sync(Stream::Background);
-        let mut idle_flushes = self.flushes.advance(has_work);
-        if self.failures.is_paused() {
-            idle_flushes = 0;
-        }
+        let now = Instant::now();
+        self.sync.checked = now;
         let written_max = self.files.written_bytes() + FLUSH_BYTES_MAX;
         let mut tickets = Vec::new();
-        let steps = if self.is_flush_urgent() { steps } else { 0 };
-        for step in 0..steps.max(STEPS_PER_FLUSH * idle_flushes) {
-            let is_urgent = self.is_flush_urgent();
-            if !is_urgent && idle_flushes == 0 || self.files.written_bytes() >= written_max || self.failures.is_stalled {
+        for step in 0..steps {
+            if !self.has_flush_to_do(now) || self.files.written_bytes() >= written_max {
                 break;
             }
-            if is_urgent && step.is_multiple_of(PREFETCH_KEYS) {
-                cache.prefetch_tickets(&self.flushes.tickets);
+            if step.is_multiple_of(PREFETCH_KEYS) {
+                self.flushes.prefetch(&cache);
             }
-            let Some(ticket) = self.flushes.pop(is_urgent) else { break };
+            let Some(ticket) = self.flushes.pop() else { break };
             let mut entries = cache.lock(ticket.slot);
             let Some(position) = entries.redeem(ticket) else { continue };
             let flags = &mut entries.state_mut(position).flags;
@@ -141,19 +92,18 @@ impl CacheKeeper {
                 continue;
             }
             flags.set(EntryFlags::QUEUED, false);
-            idle_flushes = idle_flushes.saturating_sub(1);
             if !flags.has(EntryFlags::COMMITTED) && self.add_to_block(ticket.slot, &entries, position) {
                 tickets.push(ticket);
             }
             drop(entries);
             if self.files.is_block_full() {
                 self.write_block(Stream::Background, &mut tickets);
-                if self.failures.is_paused() {
-                    idle_flushes = 0;
-                }
             }
         }
         self.write_block(Stream::Background, &mut tickets);
+        if self.failures.is_paused() {
+            self.flushes.purge(&cache);
+        }
     }
 
     /// Flushes the entries that commits have written since the last WAL frame.
@@ -245,23 +195,19 @@ impl CacheKeeper {
 
     /// Starts a sync of the flushed values if one is due. In a simulation it runs inline.
     pub(super) async fn sync_in_background(&mut self) {
-        let is_running = self.flushes.sync.as_ref().is_some_and(|sync| !sync.is_finished());
-        if is_running || !self.files.needs_sync(Stream::Background) || self.flushes.synced_at.elapsed() < SYNC_PERIOD {
-            return;
+        if !self.sync.is_running() {
+            self.sync.finish().await;
+            if self.files.needs_sync(Stream::Background) && self.sync.began.elapsed() >= SYNC_PERIOD {
+                self.sync.began = Instant::now();
+                let job = self.files.take_sync_job(Stream::Background);
+                match self.sync.driver {
+                    Driver::Task { .. } => job.run(),
+                    Driver::Thread => self.sync.running = Some(spawn_blocking(move || job.run())),
+                }
+            }
         }
-        self.finish_sync().await;
-        self.flushes.synced_at = Instant::now();
-        let job = self.files.take_sync_job(Stream::Background);
-        match self.flushes.driver {
-            Driver::Task { .. } => job.run(),
-            Driver::Thread => self.flushes.sync = Some(spawn_blocking(move || job.run())),
-        }
-    }
-
-    async fn finish_sync(&mut self) {
-        if let Some(sync) = self.flushes.sync.take() {
-            drop(sync.await);
-        }
+        let sync_due = self.sync.running.as_ref().map(|_| self.sync.began + SYNC_PERIOD);
+        *lock(&self.cache.flush_due) = self.flushes.due().into_iter().chain(sync_due).min();
     }
 
     /// Whether background flushes have work left that they can do.
@@ -279,7 +225,7 @@ impl CacheKeeper {
         if Slot::all().any(|slot| self.cache.lock(slot).states().iter().any(|state| !state.flags.has(EntryFlags::FLUSHED))) {
             self.cache.losses.record();
         }
-        self.finish_sync().await;
+        self.sync.finish().await;
         self.files.take_sync_job(Stream::Background).run();
     }
 }

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use isochrone_ident::Slot;
 
-use super::flush::FlushQueue;
+use super::flush::BackgroundSync;
+use super::flush_queue::FlushQueue;
 use super::full_disk::WriteFailures;
 use super::queues::EvictionQueues;
 use super::{CacheKeeper, Evictions};
@@ -101,7 +102,8 @@ impl CacheKeeper {
             failures: WriteFailures::new(options.full_retry),
             policies,
             are_policies_saved: true,
-            flushes: FlushQueue::new(options.driver),
+            flushes: FlushQueue::default(),
+            sync: BackgroundSync::new(options.driver),
             committed: Vec::new(),
             committed_bytes: 0,
             compaction: None,

@@ -6,9 +6,11 @@
 mod compaction;
 mod eviction;
 mod flush;
+mod flush_queue;
 mod full_disk;
 mod load;
 mod queues;
+mod sized_queue;
 mod staged;
 mod tombstones;
 
@@ -19,6 +21,7 @@ use std::sync::atomic::Ordering;
 use isochrone_ident::{Hlc, Slot, Version, WallMicros, lock};
 use isochrone_replica::internal::ObjectChanges;
 use isochrone_replica::is_object_version;
+use tokio::time::Instant;
 
 use super::block::BlockPosition;
 use super::entries::{EntryFlags, SlotEntries, Ticket};
@@ -31,7 +34,8 @@ use crate::codec::encode;
 use crate::eventual::cached_read::{PREFETCH_KEYS, PrefetchList};
 use crate::eventual::work::RecordToSpill;
 pub(crate) use eviction::Evictions;
-use flush::FlushQueue;
+use flush::BackgroundSync;
+use flush_queue::FlushQueue;
 use full_disk::WriteFailures;
 use queues::EvictionQueues;
 pub(crate) use staged::{StagedChange, StagedChanges};
@@ -67,6 +71,7 @@ pub(crate) struct CacheKeeper {
     policies: Arc<CachePolicies>,
     are_policies_saved: bool,
     flushes: FlushQueue,
+    sync: BackgroundSync,
     /// Dirty entries that a commit wrote. They are flushed before the next WAL frame.
     committed: Vec<Ticket>,
     committed_bytes: usize,
@@ -88,7 +93,7 @@ impl CacheKeeper {
         self.adopt_policies();
         self.remove_damaged();
         let (pending, facts) = cache.pending.take(PENDING_PER_COMMIT);
-        self.flushes.recent_writes += pending.len();
+        self.flushes.advance(Instant::now());
         self.eviction_version = None;
         let mut claimed = std::mem::take(&mut self.unlogged);
         claimed.reserve(pending.len());
@@ -232,10 +237,9 @@ impl CacheKeeper {
         self.flush(steps);
         let is_compacting = !self.failures.is_paused() && self.compact();
         self.queues.purge(&self.cache, steps);
-        self.flushes.purge(&self.cache, steps);
         self.cache.borrow_memory();
         self.sync_in_background().await;
-        is_compacting || is_evicting || is_collecting || !self.to_spill.is_empty() || self.is_flush_urgent() && self.has_dirty_entries()
+        is_compacting || is_evicting || is_collecting || !self.to_spill.is_empty() || self.has_flush_to_do(Instant::now())
     }
 
     pub(crate) fn take_evictions(&mut self) -> Evictions {
@@ -245,33 +249,5 @@ impl CacheKeeper {
     /// The size of the cache files.
     pub(crate) fn file_bytes(&self) -> u64 {
         self.files.bytes()
-    }
-}
-
-/// Appends a ticket. A full queue grows by an eighth, because a ring buffer comes to touch all of its memory.
-fn push(queue: &mut VecDeque<Ticket>, ticket: Ticket) {
-    if queue.len() == queue.capacity() {
-        queue.reserve_exact(queue.len() / 8 + STEPS_MIN);
-    }
-    queue.push_back(ticket);
-}
-
-/// Drops tickets of removed entries from a queue in which they are the majority. The other tickets keep their cyclic order.
-fn purge(queue: &mut VecDeque<Ticket>, cache: &Cache, steps: usize) {
-    let count_max = 2 * cache.usage().keys as usize + STEPS_MIN;
-    for step in 0..steps {
-        if step.is_multiple_of(PREFETCH_KEYS) {
-            if queue.len() <= count_max {
-                break;
-            }
-            cache.prefetch_tickets(&*queue);
-        }
-        let Some(ticket) = queue.pop_front() else { break };
-        if cache.lock(ticket.slot).redeem(ticket).is_some() {
-            queue.push_back(ticket);
-        }
-    }
-    if queue.len() < queue.capacity() / 4 {
-        queue.shrink_to((2 * queue.len()).max(STEPS_MIN));
     }
 }

@@ -1,0 +1,229 @@
+//! Reads of one key. A serving thread never waits for the disk in them.
+//!
+//! ```text
+//!   try_read ──> memory tier ──> cache ──> tables ──> a hit or a miss
+//!                                  └─────────┴──> on disk ──> load, on an I/O thread ──> the next read finds it in memory
+//! ```
+//!
+//! A cache file is first read in a way that fails if the kernel lacks the bytes. redb cannot do that, so the tables count as on disk for as
+//! long as their reads keep having to wait.
+
+use std::sync::Arc;
+
+use isochrone_ident::{Key, Kind, Namespace, Slot};
+use isochrone_replica::Record;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+
+use super::cache::{CacheRead, CachedRecord};
+use super::memory::{BorrowedName, CacheMiss};
+use super::parts;
+use crate::{Driver, ReadError, Store};
+
+/// The reads that a store has at the disk at once. Further ones queue.
+const IO_THREADS: usize = 32;
+
+/// The name of a record.
+#[derive(Debug, Clone, Copy)]
+pub struct StoredKey<'a> {
+    /// Its slot.
+    pub slot: Slot,
+    /// Its namespace.
+    pub ns: &'a Namespace,
+    /// Its data type.
+    pub kind: Kind,
+    /// Its key.
+    pub key: &'a [u8],
+}
+
+impl<'a> StoredKey<'a> {
+    fn name(self) -> BorrowedName<'a> {
+        BorrowedName::new(self.ns, self.kind, self.key)
+    }
+}
+
+/// Why a record is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    /// For a client. It protects the key from eviction.
+    Use,
+    /// The same, if the caller has locked the key. It skips the hot copies, which only help threads that read one key at the same time.
+    LockedUse,
+    /// It does not protect the key, and is not cached.
+    Peek,
+}
+
+/// The result of a read that does not wait.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Lookup {
+    /// The key's record, which may be a tombstone or have expired.
+    Hit(Record),
+    /// The key has no record.
+    Miss,
+    /// Only the disk can tell.
+    OnDisk,
+}
+
+impl From<Option<Record>> for Lookup {
+    fn from(record: Option<Record>) -> Self {
+        record.map_or(Self::Miss, Self::Hit)
+    }
+}
+
+impl Lookup {
+    /// The record or its absence, or `None` if it is on disk.
+    #[must_use]
+    pub fn in_memory(self) -> Option<Option<Record>> {
+        match self {
+            Self::Hit(record) => Some(Some(record)),
+            Self::Miss => Some(None),
+            Self::OnDisk => None,
+        }
+    }
+}
+
+pub(crate) struct IoThreads {
+    driver: Driver,
+    idle: Arc<Semaphore>,
+}
+
+impl IoThreads {
+    pub(crate) fn new(driver: Driver) -> Self {
+        Self { driver, idle: Arc::new(Semaphore::new(IO_THREADS)) }
+    }
+}
+
+impl Store {
+    /// Reads a record if that needs no wait for the disk.
+    #[doc(hidden)]
+    pub fn try_read(&self, key: StoredKey<'_>, access: Access) -> Result<Lookup, ReadError> {
+        self.lookup(key, access, false)
+    }
+
+    /// Reads a record, even from the disk.
+    #[doc(hidden)]
+    pub fn read(&self, key: StoredKey<'_>, access: Access) -> Result<Option<Record>, ReadError> {
+        Ok(self.lookup(key, access, true)?.in_memory().flatten())
+    }
+
+    #[inline]
+    fn lookup(&self, key: StoredKey<'_>, access: Access, may_wait: bool) -> Result<Lookup, ReadError> {
+        let name = key.name();
+        let memory = &self.shared.memory;
+        let dirty = |is_use| self.shared.cache.dirty_record(key.slot, name, is_use).map(Some);
+        let in_memory = match access {
+            Access::Use => memory.lookup(name),
+            Access::LockedUse => memory.lookup_in_stripe(name).or_else(|| dirty(true)).ok_or_else(CacheMiss::default),
+            Access::Peek => dirty(false).or_else(|| memory.peek(name)).ok_or_else(CacheMiss::default),
+        };
+        match in_memory {
+            Ok(record) => {
+                self.shared.meters.hits.increment((access != Access::Peek).into());
+                Ok(record.into())
+            }
+            Err(missed) => self.lookup_below(key, (access != Access::Peek).then_some(&missed), may_wait),
+        }
+    }
+
+    /// Continues after the memory tier. `missed` is its result, if the read is a use.
+    fn lookup_below(&self, key: StoredKey<'_>, missed: Option<&CacheMiss>, may_wait: bool) -> Result<Lookup, ReadError> {
+        let StoredKey { slot, ns, kind, .. } = key;
+        let name = key.name();
+        let ticket = missed.map(|_| self.shared.memory.ticket(name));
+        let in_cache = || self.shared.cache.read(slot, name, missed, may_wait);
+        let mut cached = in_cache();
+        let mut record = None;
+        if matches!(cached, CacheRead::Absent) && self.may_be_in_tables(ns) {
+            if !may_wait && self.shared.table_waits.is_recent() {
+                return Ok(Lookup::OnDisk);
+            }
+            record = self.find_in_tables(slot, (ns, kind, key.key), parts::load)?;
+        }
+        // A key that moves enters the cache before it leaves the tables.
+        if matches!(cached, CacheRead::Absent) && record.is_none() {
+            cached = in_cache();
+        }
+        match cached {
+            CacheRead::OnDisk => return Ok(Lookup::OnDisk),
+            CacheRead::Found(CachedRecord::Dirty(record)) => {
+                self.shared.meters.hits.increment(missed.is_some().into());
+                return Ok(Lookup::Hit(record));
+            }
+            CacheRead::Found(flushed) => record = flushed.into_record(),
+            CacheRead::Absent => {}
+        }
+        self.shared.meters.misses.increment(missed.is_some().into());
+        if record.is_none()
+            && let Some(spilled) = self.spilled(slot, name)?
+        {
+            return Ok(Lookup::Hit(spilled));
+        }
+        if let Some(ticket) = ticket {
+            self.shared.memory.fill(ticket, name, record.as_ref());
+        }
+        Ok(record.into())
+    }
+
+    fn may_be_in_tables(&self, ns: &Namespace) -> bool {
+        self.shared.cache.namespaces.get(ns).has_rows != Some(false) || self.shared.cache.spill.spilled_through().is_some()
+    }
+
+    fn is_on_disk(&self, key: StoredKey<'_>) -> bool {
+        if self.shared.memory.peek(key.name()).is_some() {
+            return false;
+        }
+        let is_in_tables = || self.shared.table_waits.is_recent() && self.may_be_in_tables(key.ns);
+        self.shared.cache.is_on_disk(key.slot, key.name()).unwrap_or_else(is_in_tables)
+    }
+
+    /// Brings the records of these keys from the disk into memory, on I/O threads. A read that follows will hardly ever wait, and reports
+    /// any error.
+    ///
+    /// It starts no further read once it has loaded `bytes_max`, and returns the number of keys that it has covered.
+    #[doc(hidden)]
+    pub async fn load(&self, ns: &Namespace, kind: Kind, keys: &[(Slot, &Key)], access: Access, bytes_max: usize) -> usize {
+        let mut covered = 0;
+        let mut bytes = 0;
+        for wave in keys.chunks(IO_THREADS) {
+            let on_disk = wave.iter().filter(|(slot, key)| self.is_on_disk(StoredKey { slot: *slot, ns, kind, key: key.as_bytes() }));
+            let reads = Vec::from_iter(on_disk.map(|(slot, key)| {
+                let (store, slot, ns, key) = (self.clone(), *slot, ns.clone(), Key::clone(key));
+                move || {
+                    let record = store.read(StoredKey { slot, ns: &ns, kind, key: key.as_bytes() }, access);
+                    record.ok().flatten().map_or(0, |record| record.bytes())
+                }
+            }));
+            if !reads.is_empty() {
+                bytes += Box::pin(self.run_reads(reads)).await;
+            }
+            covered += wave.len();
+            if bytes >= bytes_max {
+                break;
+            }
+        }
+        covered
+    }
+
+    /// Runs reads concurrently, and returns the sum of their results.
+    async fn run_reads(&self, reads: Vec<impl FnOnce() -> usize + Send + 'static>) -> usize {
+        let IoThreads { driver, idle } = &self.shared.io_threads;
+        self.shared.meters.disk_reads.increment(reads.len() as u64);
+        if *driver != Driver::Thread {
+            tokio::time::sleep(self.shared.medium.read_latency()).await;
+            return reads.into_iter().map(|read| read()).sum();
+        }
+        let mut running = JoinSet::new();
+        for read in reads {
+            let Ok(permit) = Arc::clone(idle).acquire_owned().await else { break };
+            running.spawn_blocking(move || {
+                let _permit = permit;
+                read()
+            });
+        }
+        let mut bytes = 0;
+        while let Some(read) = running.join_next().await {
+            bytes += read.unwrap_or(0);
+        }
+        bytes
+    }
+}
