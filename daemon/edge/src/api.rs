@@ -22,7 +22,6 @@ mod watch;
 mod write;
 
 pub(crate) use backend_call::BackendCall;
-pub(crate) use hit::MemoryHit;
 pub(crate) use invalidate::InvalidationTargets;
 
 use std::cell::RefCell;
@@ -82,8 +81,6 @@ struct ApiInner {
     backend: Arc<dyn Backend>,
     auth: Arc<Auth>,
     tracer: Option<Arc<dyn RequestTracer>>,
-    /// Whether the fast path is allowed: neither authentication nor tracing needs the request's header map.
-    allows_fast_path: bool,
     limits: EdgeLimits,
     bodies: BodyBudget,
     /// A separate budget, so that large uploads cannot block a lease renewal.
@@ -133,7 +130,6 @@ impl Api {
         let files = limits.files.clone().map(|options| Files::new("client", options));
         Self(Arc::new(ApiInner {
             backend,
-            allows_fast_path: auth.is_none() && tracer.is_none(),
             auth,
             tracer,
             limits,
@@ -160,20 +156,17 @@ impl Api {
     ///
     /// Must be called inside a tokio runtime with timers enabled. If the future is dropped, the backend completes or rolls back any work
     /// that it has started.
-    pub async fn handle<B: RequestBody>(&self, mut request: Request<B>) -> Response<ResponseBody> {
+    pub async fn handle<B: RequestBody>(&self, request: Request<B>) -> Response<ResponseBody> {
         if !has_valid_host(&request) {
             return invalid_host().into_response();
         }
         if fragment::has_fragment(request.headers()) {
             return crate::problem::fragment_in_target().into_response();
         }
-        match self.try_fast_path(&mut request) {
-            Some(response) => response,
-            None => self.respond(request).await,
-        }
+        self.respond(request).await
     }
 
-    /// The slow path: handles every request that is not a simple read from memory.
+    /// The slow path: handles every request that is not a simple one in HTTP/1.1.
     pub(crate) fn respond<B: RequestBody>(&self, request: Request<B>) -> BoxFuture<'static, Response<ResponseBody>> {
         let api = self.clone();
         Box::pin(async move {

@@ -74,20 +74,27 @@ impl StreamGuard {
 fn presented_token(headers: &HeaderMap) -> Result<Cow<'_, [u8]>, UnknownClient> {
     let mut fields = headers.get_all(AUTHORIZATION).iter();
     let (Some(field), None) = (fields.next(), fields.next()) else { return Err(UnknownClient::Missing) };
-    let after = |scheme: &[u8]| {
-        let (named, rest) = field.as_bytes().split_at_checked(scheme.len())?;
-        named.eq_ignore_ascii_case(scheme).then(|| rest.trim_ascii())
-    };
-    if let Some(token) = after(b"bearer ") {
-        return (!token.is_empty()).then_some(token.into()).ok_or(UnknownClient::Missing);
+    if let Some(token) = bearer_token(field.as_bytes()) {
+        return Ok(token.into());
     }
-    let pair = after(b"basic ").and_then(|coded| STANDARD.decode(coded).ok()).ok_or(UnknownClient::Missing)?;
+    let pair = credentials(field.as_bytes(), b"basic ").and_then(|coded| STANDARD.decode(coded).ok()).ok_or(UnknownClient::Missing)?;
     if is_browser(headers) {
         return Err(UnknownClient::Ambient);
     }
     let colon = pair.iter().position(|byte| *byte == b':').ok_or(UnknownClient::Missing)?;
     let (user, password) = (&pair[..colon], pair[colon + 1..].trim_ascii());
     [password, user].into_iter().find(|token| !token.is_empty()).map(|token| token.to_vec().into()).ok_or(UnknownClient::Missing)
+}
+
+/// The token in a value of `Authorization`, if its scheme is `Bearer`.
+pub(crate) fn bearer_token(field: &[u8]) -> Option<&[u8]> {
+    credentials(field, b"bearer ").filter(|token| !token.is_empty())
+}
+
+/// What follows `scheme` in a value of `Authorization`.
+fn credentials<'a>(field: &'a [u8], scheme: &[u8]) -> Option<&'a [u8]> {
+    let (named, rest) = field.split_at_checked(scheme.len())?;
+    named.eq_ignore_ascii_case(scheme).then(|| rest.trim_ascii())
 }
 
 /// Whether the request comes from a browser. Once a browser knows a password, for example from a gateway's challenge, it adds it to

@@ -38,11 +38,6 @@ use crate::upload::RequestBody;
 
 /// Handles the requests of a listener.
 pub(crate) trait RequestHandler: Clone + Send + Sync + 'static {
-    /// Returns the response if it is available immediately. The request is modified only in that case.
-    fn try_fast_path<B: RequestBody>(&self, request: &mut Request<B>) -> Option<Response<ResponseBody>> {
-        self.api()?.try_fast_path(request)
-    }
-
     /// The wall clock.
     fn now(&self) -> WallMicros;
 
@@ -150,22 +145,19 @@ impl<H: RequestHandler> Service<Request<Incoming>> for ConnectionService<H> {
     type Error = Infallible;
     type Future = ResponseFuture;
 
-    fn call(&self, mut request: Request<Incoming>) -> ResponseFuture {
+    fn call(&self, request: Request<Incoming>) -> ResponseFuture {
         let working = self.activity.work();
         let state = match host_or_target_error(&request) {
             Some(problem) => {
                 discard(request.into_body());
                 ResponseState::Ready(Some(problem.into_response()))
             }
-            None => match self.handler.try_fast_path(&mut request) {
-                Some(response) => ResponseState::Ready(Some(response)),
-                None => {
-                    self.activity.allow(self.handler.extra_timeout(&request));
-                    let (request, unread) = lend(request);
-                    let pending = self.handler.respond(request);
-                    ResponseState::Boxed(Box::pin(async move { unread.discard_http2_body(pending.await) }))
-                }
-            },
+            None => {
+                self.activity.allow(self.handler.extra_timeout(&request));
+                let (request, unread) = lend(request);
+                let pending = self.handler.respond(request);
+                ResponseState::Boxed(Box::pin(async move { unread.discard_http2_body(pending.await) }))
+            }
         };
         let alt_svc = self.alt_svc.load().as_deref().cloned();
         ResponseFuture { state, working: Some(working), alt_svc }

@@ -95,6 +95,11 @@ pub trait TokenVerifier: std::fmt::Debug + Send + Sync + 'static {
     /// Verifies the token of a new request.
     fn verify<'a>(&'a self, token: &'a [u8]) -> BoxFuture<'a, Result<Arc<Token>, TokenRejection>>;
 
+    /// What [`TokenVerifier::verify`] would return for a token that it accepts without waiting. `None` is always a valid result.
+    fn verify_without_waiting(&self, _token: &[u8]) -> Option<Arc<Token>> {
+        None
+    }
+
     /// The token with this hash, if it was verified earlier and is still valid.
     fn current(&self, sha256: &[u8; 32]) -> Option<Arc<Token>>;
 
@@ -188,6 +193,16 @@ impl Auth {
     #[must_use]
     pub fn identify_listed(&self, token: &[u8]) -> Option<ClientIdentity> {
         self.tokens.as_ref().map_or(Some(ClientIdentity::Anyone), |tokens| find_listed(&tokens.load(), token))
+    }
+
+    /// Authenticates a token that is listed, or that the verifier accepts without waiting.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn identify_without_waiting(&self, text: &[u8]) -> Option<ClientIdentity> {
+        self.identify_listed(text).or_else(|| {
+            let token = self.verifier.get()?.verify_without_waiting(text)?;
+            Some(ClientIdentity::Bearer(token, Some(TokenText(text.into()))))
+        })
     }
 
     /// The credential of a client that has sent no token. `None` unless authentication is off.

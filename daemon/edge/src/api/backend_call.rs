@@ -7,6 +7,7 @@ use http::{HeaderValue, Method, StatusCode};
 use isochrone_command::{NamespaceView, Preconditions, ReadCommand, Refusal, Served, SessionToken, WriteCommand, WriteOp, Written};
 use isochrone_http::http1::{begin, end_with_length, put_field};
 use isochrone_ident::{Key, Namespace};
+use isochrone_listener::auth::{ClientIdentity, Right};
 use tokio::time::Instant;
 
 use super::hit::{put_served, split_target, status_of};
@@ -27,7 +28,7 @@ pub(crate) struct BackendCall {
 }
 
 enum CallCommand {
-    Read { command: ReadCommand, if_none_match: Option<Bytes> },
+    Read { command: ReadCommand, reader: ClientIdentity, if_none_match: Option<Bytes> },
     Write { command: WriteCommand, held: HeldBytes },
 }
 
@@ -60,20 +61,29 @@ struct ResolvedKey {
 
 impl Api {
     /// Prepares the backend call for a request that cannot be served from memory. `None` if it needs the slow path.
-    pub(crate) fn prepare_call(&self, simple: &SimpleCommand<'_>, body: &[u8]) -> Option<BackendCall> {
+    pub(crate) fn prepare_call(&self, identity: ClientIdentity, simple: &SimpleCommand<'_>, body: &[u8]) -> Option<BackendCall> {
+        // A tracer samples these requests, and needs their headers.
+        if self.0.tracer.is_some() {
+            return None;
+        }
         let started = Instant::now();
         let (method, task) = match simple {
             SimpleCommand::Read(read_request) => {
-                (if read_request.is_head { Method::HEAD } else { Method::GET }, self.to_read(read_request)?)
+                (if read_request.is_head { Method::HEAD } else { Method::GET }, self.to_read(identity, read_request)?)
             }
-            SimpleCommand::Write(change) => (if change.is_delete { Method::DELETE } else { Method::PUT }, self.to_write(change, body)?),
+            SimpleCommand::Write(change) => {
+                (if change.is_delete { Method::DELETE } else { Method::PUT }, self.to_write(&identity, change, body)?)
+            }
         };
         Some(BackendCall { started, method, task })
     }
 
-    /// Resolves a target that needs no decoding, in a namespace that this thread has cached. `None` if authentication or tracing is on.
-    fn resolve_simple(&self, target: &str, session: Option<&[u8]>) -> Option<ResolvedKey> {
-        let (ns, key) = split_target(target).filter(|_| self.0.allows_fast_path)?;
+    /// Resolves a target that needs no decoding, in a namespace that this thread has cached and in which the client has `right`.
+    fn resolve_simple(&self, identity: &ClientIdentity, right: Right, target: &str, session: Option<&[u8]>) -> Option<ResolvedKey> {
+        let (ns, key) = split_target(target)?;
+        if !identity.may(right, Some(ns)) {
+            return None;
+        }
         let ns = cached_namespace(ns)?;
         let view = self.0.backend.namespace(&ns)?;
         let session = match session {
@@ -83,19 +93,20 @@ impl Api {
         Some(ResolvedKey { ns, view, key: Key::from_slice(key.as_bytes()).ok()?, session })
     }
 
-    fn to_read(&self, read_request: &SimpleRead<'_>) -> Option<CallCommand> {
-        let ResolvedKey { ns, view, key, session } = self.resolve_simple(read_request.target, read_request.session)?;
+    fn to_read(&self, reader: ClientIdentity, read_request: &SimpleRead<'_>) -> Option<CallCommand> {
+        let ResolvedKey { ns, view, key, session } =
+            self.resolve_simple(&reader, Right::Read, read_request.target, read_request.session)?;
         let (level, deadline) = (view.mode.default_level(), self.deadline());
         let command = ReadCommand { ns, key, level, for_update: false, session, deadline };
-        Some(CallCommand::Read { command, if_none_match: read_request.if_none_match.map(Bytes::copy_from_slice) })
+        Some(CallCommand::Read { command, reader, if_none_match: read_request.if_none_match.map(Bytes::copy_from_slice) })
     }
 
-    fn to_write(&self, change: &SimpleWrite<'_>, body: &[u8]) -> Option<CallCommand> {
-        let ResolvedKey { ns, view, key, session } = self.resolve_simple(change.target, change.session)?;
+    fn to_write(&self, writer: &ClientIdentity, change: &SimpleWrite<'_>, body: &[u8]) -> Option<CallCommand> {
+        let ResolvedKey { ns, view, key, session } = self.resolve_simple(writer, Right::Write, change.target, change.session)?;
         if body.len() as u64 > view.value_bytes {
             return None;
         }
-        let held = self.0.bodies.hold(body.len() as u64).ok()?;
+        let held = self.0.bodies.of(writer).hold(body.len() as u64).ok()?;
         let op = if change.is_delete {
             WriteOp::Delete
         } else {
@@ -121,10 +132,10 @@ impl Api {
     pub(crate) async fn run(&self, BackendCall { started, method, task }: BackendCall) -> FinishedCall {
         let _flight = RequestInFlight::begin(&self.0.meter.in_flight);
         let outcome = match task {
-            CallCommand::Read { command, if_none_match } => {
+            CallCommand::Read { command, reader, if_none_match } => {
                 let read = self.run_limited(command.deadline, self.0.backend.read(command), Refusal::DeadlineBefore).await;
                 let read = read.and_then(|mut served| {
-                    self.charge_outgoing(&mut served, method == Method::HEAD, if_none_match.as_deref()).map(|()| served)
+                    self.charge_outgoing(&reader, &mut served, method == Method::HEAD, if_none_match.as_deref()).map(|()| served)
                 });
                 read.map(|served| CallResult::Served(served, if_none_match))
             }

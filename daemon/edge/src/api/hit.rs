@@ -9,7 +9,7 @@ use isochrone_command::{Object, Served};
 use isochrone_http::http1::{Content, begin, end_with_length, put_field};
 use isochrone_http::sendfile::FILE_BYTES_MIN;
 use isochrone_ident::{Key, WallMicros};
-use isochrone_listener::auth::ClientIdentity;
+use isochrone_listener::auth::{ClientIdentity, Right};
 use tokio::time::Instant;
 
 use super::Api;
@@ -17,7 +17,7 @@ use super::read::{ABSENT, KV, PREFIX, put_kind, put_source, put_validity, sessio
 use crate::budget::SMALL_BYTES;
 use crate::cors;
 use crate::headers::{self, HeaderSink};
-use crate::http1_server::SimpleRead;
+use crate::http1_server::{SimpleClient, SimpleRead};
 use crate::problem::{ApiProblem, Kind};
 
 /// The response body for an absent key.
@@ -44,16 +44,6 @@ fn matches_etag(tags: &[u8], object: &Object) -> bool {
 /// The read's session token, if it has one. The outer `None` means an invalid token, which the slow path rejects.
 fn session_in<'a>(read_request: &SimpleRead<'a>) -> Option<Option<&'a str>> {
     read_request.session.map_or(Some(None), |token| session_text(token).map(Some))
-}
-
-/// The result of a lookup in memory.
-pub(crate) enum MemoryHit {
-    /// The response headers are written, and this is the body.
-    Hit(Content),
-    /// Nothing is written. The request needs a backend call.
-    Miss,
-    /// Nothing is written or looked up. The request needs the slow path.
-    NeedsSlowPath,
 }
 
 /// The status code for a read.
@@ -88,6 +78,17 @@ pub(super) fn put_served(out: &mut Vec<u8>, status: StatusCode, served: &Served,
 }
 
 impl Api {
+    /// Authenticates the sender of a simple request. `None` if that needs the slow path, which also renders every refusal.
+    pub(crate) fn identify_simple(&self, client: &SimpleClient<'_>) -> Option<ClientIdentity> {
+        if client.has_traceparent && self.0.tracer.is_some() {
+            return None;
+        }
+        if self.0.auth.is_none() {
+            return (!client.has_unchecked_host).then_some(ClientIdentity::Anyone);
+        }
+        self.0.auth.identify_without_waiting(client.token?)
+    }
+
     /// Writes the CORS headers for a request without `Origin`.
     pub(super) fn put_cors(&self, out: &mut Vec<u8>) {
         if self.0.limits.cors_origins.is_empty() {
@@ -99,32 +100,41 @@ impl Api {
     }
 
     /// Charges the value to the outgoing budget until it is sent, if the response will include it.
-    pub(super) fn charge_outgoing(&self, served: &mut Served, is_head: bool, if_none_match: Option<&[u8]>) -> Result<(), ApiProblem> {
+    pub(super) fn charge_outgoing(
+        &self,
+        reader: &ClientIdentity,
+        served: &mut Served,
+        is_head: bool,
+        if_none_match: Option<&[u8]>,
+    ) -> Result<(), ApiProblem> {
         if let Some(object) = &mut served.object
             && object.value.len() as u64 > SMALL_BYTES
             && !is_head
             && !if_none_match.is_some_and(|tags| matches_etag(tags, object))
         {
-            object.value = self.0.outgoing.count(&ClientIdentity::Anyone, std::mem::take(&mut object.value))?;
+            object.value = self.0.outgoing.count(reader, std::mem::take(&mut object.value))?;
         }
         Ok(())
     }
 
-    /// Serves a read from memory if possible, and if authentication and tracing are off. `sends_files` allows a body that is in a file.
+    /// Serves a read from memory: writes the response headers, and returns the body. On `None`, nothing is written.
+    ///
+    /// `sends_files` allows a body that is in a file.
     pub(crate) fn hit(
         &self,
+        reader: &ClientIdentity,
         read_request: &SimpleRead<'_>,
         alt_svc: Option<&HeaderValue>,
         sends_files: bool,
         out: &mut Vec<u8>,
-    ) -> MemoryHit {
+    ) -> Option<Content> {
         let started = Instant::now();
-        let name = split_target(read_request.target).filter(|_| self.0.allows_fast_path);
-        let (Some((ns, key)), Some(session)) = (name, session_in(read_request)) else { return MemoryHit::NeedsSlowPath };
-        let Some(mut served) = self.read_from_memory(ns, key, session) else { return MemoryHit::Miss };
-        if self.charge_outgoing(&mut served, read_request.is_head, read_request.if_none_match).is_err() {
-            return MemoryHit::Miss;
+        let (ns, key) = split_target(read_request.target)?;
+        if !reader.may(Right::Read, Some(ns)) {
+            return None;
         }
+        let mut served = self.read_from_memory(ns, key, session_in(read_request)?)?;
+        self.charge_outgoing(reader, &mut served, read_request.is_head, read_request.if_none_match).ok()?;
         let (status, now) = (status_of(&served, read_request.if_none_match), self.now());
         begin(out, status, now, alt_svc);
         self.put_cors(out);
@@ -132,7 +142,7 @@ impl Api {
         let method = if read_request.is_head { Method::HEAD } else { Method::GET };
         self.0.meter.count(self.0.meter.index(Some(KV)), &method, status, started.elapsed());
         if read_request.is_head {
-            return MemoryHit::Hit(Content::Bytes(Bytes::new()));
+            return Some(Content::Bytes(Bytes::new()));
         }
         let file = match (&self.0.files, &served.object) {
             (Some(files), Some(object)) if sends_files && body.len() >= FILE_BYTES_MIN => {
@@ -141,7 +151,7 @@ impl Api {
             }
             _ => None,
         };
-        MemoryHit::Hit(file.map_or(Content::Bytes(body), Content::File))
+        Some(file.map_or(Content::Bytes(body), Content::File))
     }
 }
 

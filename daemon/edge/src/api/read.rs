@@ -4,29 +4,24 @@ use std::borrow::Cow;
 
 use bytes::{BufMut, Bytes};
 use http::header::{
-    ACCEPT_RANGES, AGE, AUTHORIZATION, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_RANGE, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG,
-    IF_MATCH, IF_NONE_MATCH, IF_RANGE, ORIGIN, RANGE, VARY, X_CONTENT_TYPE_OPTIONS,
+    ACCEPT_RANGES, AGE, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_RANGE, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, IF_MATCH,
+    IF_NONE_MATCH, IF_RANGE, RANGE, VARY, X_CONTENT_TYPE_OPTIONS,
 };
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use isochrone_command::{
     FastRead, Level, Matcher, Mode, NamespaceView, Object, ReadCommand, Receipt, Refusal, Served, SessionToken, Source,
 };
 use isochrone_http::http1::put_decimal;
 use isochrone_ident::{Key, Namespace, WallMicros};
 use isochrone_listener::auth::Right;
-use tokio::time::Instant;
 
 use super::fill::put_fill_headers;
-use super::{
-    Api, RoutedRequest, cache_namespace, cached_namespace, coding, effective_level, header_bytes, public_host_name, without_body,
-    wrong_mode,
-};
+use super::{Api, RoutedRequest, cache_namespace, cached_namespace, coding, effective_level, without_body, wrong_mode};
 use crate::body::ResponseBody;
-use crate::headers::{self, CACHE_STATUS, HeaderSink, ISOCHRONE_CONSISTENCY, ISOCHRONE_SESSION, ISOCHRONE_STALE};
+use crate::headers::{self, CACHE_STATUS, HeaderSink, ISOCHRONE_STALE};
 use crate::problem::{ApiProblem, Kind, PROBLEM_JSON};
 use crate::range::{RangeSelection, select_range};
 use crate::route::{OCTETS, namespace_and_key};
-use crate::trace::TRACEPARENT;
 
 /// The index of the kv route in the route table.
 pub(super) const KV: usize = 0;
@@ -69,32 +64,6 @@ impl ReadConditions {
 }
 
 impl Api {
-    /// Serves a read at the namespace's default level, if the backend has the key in memory. On `None`, the caller takes the slow path.
-    ///
-    /// The request's header map is reused for the response, which saves an allocation. The request is modified only on success.
-    pub(crate) fn try_fast_path<B>(&self, request: &mut Request<B>) -> Option<Response<ResponseBody>> {
-        let is_read = *request.method() == Method::GET || *request.method() == Method::HEAD;
-        let is_host_allowed = self.0.limits.hosts.is_none() || public_host_name(request.uri(), request.headers()).is_none();
-        if !is_read || request.uri().query().is_some() || !self.is_plain(request.headers()) || !is_host_allowed {
-            return None;
-        }
-        let started = Instant::now();
-        let (ns, key) = request.uri().path().strip_prefix(PREFIX)?.split_once('/')?;
-        if key.is_empty() || key.len() > Key::BYTES_MAX || key.contains('%') {
-            return None;
-        }
-        let reader = crate::auth::identify(&self.0.auth, request.headers()).ok().filter(|who| who.may(Right::Read, Some(ns)))?;
-        let served = self.read_from_memory(ns, key, fast_path_session(request.headers())?)?;
-        let (method, origin) = (request.method().clone(), request.headers().get(ORIGIN).cloned());
-        let conditions = ReadConditions::of(&method, request.headers());
-        let mut headers = std::mem::take(request.headers_mut());
-        headers.clear();
-        let response = self.charge_response(&reader, render(&method, &conditions, served, self.now(), headers));
-        let response = self.add_cors(response.unwrap_or_else(ApiProblem::into_response), origin.as_ref());
-        self.0.meter.count(self.0.meter.index(Some(KV)), &method, response.status(), started.elapsed());
-        Some(response)
-    }
-
     /// Looks a key up in the backend's memory without waiting. The namespace must be eventual and in this thread's cache.
     pub(super) fn read_from_memory(&self, ns: &str, key: &str, session: Option<&str>) -> Option<Served> {
         let ns = cached_namespace(ns)?;
@@ -107,16 +76,6 @@ impl Api {
         }
     }
 
-    /// Whether no header requires the slow path.
-    fn is_plain(&self, headers: &HeaderMap) -> bool {
-        let limits = &self.0.limits;
-        headers.len() <= limits.headers
-            && header_bytes(headers, 0) + Key::BYTES_MAX * 3 <= limits.header_bytes
-            && !headers.contains_key(ISOCHRONE_CONSISTENCY)
-            && (self.0.tracer.is_none() || !headers.contains_key(TRACEPARENT))
-            && (self.0.auth.is_none() || headers.contains_key(AUTHORIZATION))
-    }
-
     /// Serves a read on the slow path.
     pub(super) async fn read(&self, request: RoutedRequest) -> Result<Response<ResponseBody>, ApiProblem> {
         let (ns, key) = namespace_and_key(&request.tail)?;
@@ -127,7 +86,7 @@ impl Api {
         let conditions = ReadConditions::of(&request.parts.method, &request.parts.headers);
         let fill = self.fill_times(&request, &ns, level)?.map(|times| (ns.clone(), key.clone(), times));
         let served = self.serve(ParsedRead { ns, key, level, for_update, session: request.session }).await?;
-        let render = |served| render(&request.parts.method, &conditions, served, self.now(), HeaderMap::with_capacity(12));
+        let render = |served| render(&request.parts.method, &conditions, served, self.now());
         let Some((ns, key, times)) = fill else { return Ok(render(served)) };
         let (served, token) = Box::pin(self.fill(ns, key, times, served)).await?;
         let mut response = render(served);
@@ -163,21 +122,14 @@ fn for_update(ns: &Namespace, view: &NamespaceView, level: Level, purpose: Optio
     }
 }
 
-/// The request's session token, if it has one. The outer `None` means an invalid or repeated header, which the slow path rejects.
-fn fast_path_session(headers: &HeaderMap) -> Option<Option<&str>> {
-    let mut fields = headers.get_all(ISOCHRONE_SESSION).iter();
-    let Some(field) = fields.next() else { return Some(None) };
-    if fields.next().is_none() { session_text(field.as_bytes()).map(Some) } else { None }
-}
-
 /// Returns the token as text, if its syntax is valid.
 pub(super) fn session_text(token: &[u8]) -> Option<&str> {
     std::str::from_utf8(token).ok().filter(|text| SessionToken::is_well_formed(text.as_bytes()))
 }
 
-/// Builds the response to a read. `headers` must be empty, and becomes the response's header map.
-fn render(method: &Method, conditions: &ReadConditions, served: Served, now: WallMicros, mut headers: HeaderMap) -> Response<ResponseBody> {
-    headers.reserve(12);
+/// Builds the response to a read.
+fn render(method: &Method, conditions: &ReadConditions, served: Served, now: WallMicros) -> Response<ResponseBody> {
+    let mut headers = HeaderMap::with_capacity(12);
     put_source(&mut headers, &served, now);
     let Some(object) = served.object else { return not_found_response(method, headers, ABSENT) };
     if conditions.if_match.as_ref().is_some_and(|matcher| !matcher.matches(Some(&object.version))) {

@@ -24,24 +24,17 @@ pub(super) struct ApiExchange {
     version: Version,
     pub(super) is_head: bool,
     keep_alive: bool,
-    /// Whether a lookup in memory has already missed.
-    was_looked_up: bool,
 }
 
 impl ApiExchange {
     pub(super) const fn of_simple() -> Self {
-        Self { upload: None, version: Version::HTTP_11, is_head: false, keep_alive: true, was_looked_up: true }
+        Self { upload: None, version: Version::HTTP_11, is_head: false, keep_alive: true }
     }
 
     /// Builds the request. Its body streams unless it is `buffered`.
-    pub(super) fn start(
-        head: &RequestHead<'_>,
-        buffered: Option<&[u8]>,
-        was_looked_up: bool,
-    ) -> Result<(Self, Request<Http1Body>), InvalidRequest> {
+    pub(super) fn start(head: &RequestHead<'_>, buffered: Option<&[u8]>) -> Result<(Self, Request<Http1Body>), InvalidRequest> {
         let mut request = head.to_request_without_case()?;
-        let mut exchange =
-            Self { upload: None, version: head.version, is_head: head.method == "HEAD", keep_alive: head.keep_alive(), was_looked_up };
+        let mut exchange = Self { upload: None, version: head.version, is_head: head.method == "HEAD", keep_alive: head.keep_alive() };
         if head.has_overridden_length() {
             request.headers_mut().remove(CONTENT_LENGTH);
             exchange.keep_alive = false;
@@ -60,24 +53,17 @@ impl ApiExchange {
     /// Passes the request to the handler, and sends its response. Returns `false` if the connection must close.
     pub(super) async fn respond<T: Transport, H: RequestHandler>(
         mut self,
-        mut request: Request<Http1Body>,
+        request: Request<Http1Body>,
         wire: &mut Wire<'_, T>,
         shared: &ConnectionShared<H>,
     ) -> io::Result<bool> {
         let _working = wire.activity().work();
-        let ready = match host_or_target_error(&request) {
+        let response = match host_or_target_error(&request) {
             Some(problem) => {
                 self.keep_alive = false;
-                Some(problem.into_response())
-            }
-            None if self.was_looked_up => None,
-            None => shared.handler.try_fast_path(&mut request),
-        };
-        let response = match ready {
-            Some(response) => {
                 // The upload is discarded only once its body is dropped.
                 drop(request);
-                response
+                problem.into_response()
             }
             None => {
                 wire.activity().allow(shared.handler.extra_timeout(&request));

@@ -26,13 +26,13 @@ use isochrone_http::http1::{GuardedLoop, InvalidRequest, Recipient, Wire, header
 use isochrone_http::transport::Transport;
 use isochrone_listener::meter::refused;
 
-use crate::api::{Api, BackendCall, MemoryHit, without_body};
+use crate::api::{Api, BackendCall, without_body};
 use crate::connection::{ConnectionShared, RequestHandler, closing_response};
 use crate::problem::{ApiProblem, Kind};
 use exchange::{ApiExchange, Http1Body};
 use simple::simple_command;
 
-pub(crate) use simple::{SimpleCommand, SimpleRead, SimpleWrite};
+pub(crate) use simple::{SimpleClient, SimpleCommand, SimpleRead, SimpleWrite};
 
 /// What the connection does after it has served all hits in the buffer. A request has been consumed from the buffer by then.
 enum ApiStep<'a> {
@@ -131,30 +131,26 @@ impl<'a, T: Transport, H: RequestHandler> ApiConnection<'a, T, H> {
             };
             let body = head.buffered_body(input);
             let consumed = head.bytes.len() + body.map_or(0, <[u8]>::len);
-            let mut was_looked_up = false;
             // A hit has no `Connection: close`, which a draining listener has to send.
             if let (Some(api), Some(body)) = (shared.handler.api(), body)
                 && !activity.is_draining()
-                && let Some(simple) = simple_command(head, body, &shared.limits)
+                && let Some((client, command)) = simple_command(head, body, &shared.limits)
+                && let Some(identity) = api.identify_simple(&client)
             {
-                if let SimpleCommand::Read(read) = &simple {
-                    match api.hit(read, shared.alt_svc.load().as_deref(), T::SENDS_FILES, outbox.room()) {
-                        MemoryHit::Hit(content) => {
-                            outbox.push_content(content);
-                            self.wire.take(consumed);
-                            activity.end_header();
-                            continue;
-                        }
-                        MemoryHit::Miss => was_looked_up = true,
-                        MemoryHit::NeedsSlowPath => {}
-                    }
+                if let SimpleCommand::Read(read) = &command
+                    && let Some(content) = api.hit(&identity, read, shared.alt_svc.load().as_deref(), T::SENDS_FILES, outbox.room())
+                {
+                    outbox.push_content(content);
+                    self.wire.take(consumed);
+                    activity.end_header();
+                    continue;
                 }
-                if let Some(call) = api.prepare_call(&simple, body) {
+                if let Some(call) = api.prepare_call(identity, &command, body) {
                     self.wire.take(consumed);
                     return ApiStep::Run(api, call);
                 }
             }
-            let started = ApiExchange::start(head, body, was_looked_up);
+            let started = ApiExchange::start(head, body);
             self.wire.take(consumed);
             return match started {
                 Ok((exchange, request)) => ApiStep::Handle(exchange, request),

@@ -5,12 +5,13 @@ use httparse::Header;
 use isochrone_http::http1::RequestHead;
 use isochrone_http::limits::EdgeLimits;
 
+use crate::auth::bearer_token;
 use crate::host::{host_name, is_host, is_private_name};
 
 /// The longest body of a simple request.
 const BODY_BYTES_MAX: usize = 64 << 10;
 /// Headers that clients and load balancers commonly send, and that do not affect a simple response. A request with a header that is neither
-/// listed here nor parsed below is handled in full, as is every request while tracing is on.
+/// listed here nor parsed below is handled in full.
 const IGNORED_HEADERS: &[&str] = &[
     "accept",
     "user-agent",
@@ -20,9 +21,18 @@ const IGNORED_HEADERS: &[&str] = &[
     "x-forwarded-proto",
     "x-real-ip",
     "x-request-id",
-    "traceparent",
     "tracestate",
 ];
+
+/// What a simple request says about its sender.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct SimpleClient<'a> {
+    /// The token in `Authorization: Bearer`.
+    pub(crate) token: Option<&'a [u8]>,
+    /// Whether `Host` has to be checked against `http.hosts`, unless a token authenticates the request.
+    pub(crate) has_unchecked_host: bool,
+    pub(crate) has_traceparent: bool,
+}
 
 /// A request that can be served without a header map.
 #[derive(Debug, PartialEq, Eq)]
@@ -52,6 +62,7 @@ pub(crate) struct SimpleWrite<'a> {
 /// The headers that simple requests use.
 #[derive(Default)]
 struct SimpleHeaders<'a> {
+    client: SimpleClient<'a>,
     if_none_match: Option<&'a [u8]>,
     content_type: Option<&'a [u8]>,
     session: Option<&'a [u8]>,
@@ -66,16 +77,24 @@ impl<'a> SimpleHeaders<'a> {
         let is = |name: &str| header.name.eq_ignore_ascii_case(name);
         let value = header.value;
         match header.name.len() {
-            4 if is("host") => is_host(value) && (limits.hosts.is_none() || is_private_name(host_name(value))),
+            4 if is("host") => {
+                self.client.has_unchecked_host = limits.hosts.is_some() && !is_private_name(host_name(value));
+                is_host(value)
+            }
             6 if is("origin") => {
                 self.is_read_only = true;
                 limits.cors_origins.is_empty()
             }
             10 if is("connection") => value.eq_ignore_ascii_case(b"keep-alive"),
+            11 if is("traceparent") => {
+                self.client.has_traceparent = true;
+                true
+            }
             12 if is("content-type") => {
                 self.is_read_only |= self.content_type.replace(value).is_some();
                 true
             }
+            13 if is("authorization") => bearer_token(value).is_some_and(|token| self.client.token.replace(token).is_none()),
             13 if is("if-none-match") => {
                 self.is_read_only = true;
                 self.if_none_match.replace(value).is_none()
@@ -91,8 +110,12 @@ impl<'a> SimpleHeaders<'a> {
     }
 }
 
-/// The command of a request with this complete body, if it is simple.
-pub(super) fn simple_command<'a>(head: &RequestHead<'a>, body: &[u8], limits: &EdgeLimits) -> Option<SimpleCommand<'a>> {
+/// The sender and the command of a request with this complete body, if it is simple.
+pub(super) fn simple_command<'a>(
+    head: &RequestHead<'a>,
+    body: &[u8],
+    limits: &EdgeLimits,
+) -> Option<(SimpleClient<'a>, SimpleCommand<'a>)> {
     let target = head.target_text?;
     let is_small = head.bytes.len() <= limits.header_bytes && head.headers.len() <= limits.headers && body.len() <= BODY_BYTES_MAX;
     if !is_small || head.version != Version::HTTP_11 || !target.starts_with('/') {
@@ -102,16 +125,17 @@ pub(super) fn simple_command<'a>(head: &RequestHead<'a>, body: &[u8], limits: &E
     if !head.headers.iter().all(|header| headers.add(header, limits)) {
         return None;
     }
-    let SimpleHeaders { if_none_match, content_type, session, is_read_only, .. } = headers;
+    let SimpleHeaders { client, if_none_match, content_type, session, is_read_only, .. } = headers;
     let write = |is_delete| SimpleCommand::Write(SimpleWrite { is_delete, target, content_type, session });
-    match head.method {
+    let command = match head.method {
         "GET" | "HEAD" if body.is_empty() => {
-            Some(SimpleCommand::Read(SimpleRead { is_head: head.method == "HEAD", target, if_none_match, session }))
+            SimpleCommand::Read(SimpleRead { is_head: head.method == "HEAD", target, if_none_match, session })
         }
-        "PUT" if !is_read_only => Some(write(false)),
-        "DELETE" if !is_read_only && body.is_empty() => Some(write(true)),
-        _ => None,
-    }
+        "PUT" if !is_read_only => write(false),
+        "DELETE" if !is_read_only && body.is_empty() => write(true),
+        _ => return None,
+    };
+    Some((client, command))
 }
 
 #[cfg(test)]
@@ -123,7 +147,7 @@ mod tests {
     fn with_command<T>(text: &str, limits: &EdgeLimits, check: impl FnOnce(Option<SimpleCommand<'_>>) -> T) -> T {
         let mut slots = header_slots();
         let head = parse_request_as(Recipient::Origin, text.as_bytes(), &mut slots, &limits.of_requests()).ok().flatten();
-        check(head.and_then(|head| simple_command(&head, head.buffered_body(text.as_bytes())?, limits)))
+        check(head.and_then(|head| simple_command(&head, head.buffered_body(text.as_bytes())?, limits)).map(|(_, command)| command))
     }
 
     fn is_simple(method: &str, field: &str) -> bool {
@@ -136,7 +160,7 @@ mod tests {
         let expected = SimpleRead { is_head: false, target: "/v1/kv/data/a", if_none_match: Some(b"\"1\""), session: None };
         with_command(text, &EdgeLimits::default(), |command| assert_eq!(command, Some(SimpleCommand::Read(expected))));
         for field in
-            ["Range: bytes=0-1", "If-Match: \"1\"", "Authorization: Bearer x", "Isochrone-Consistency: quorum", "Not-Invented-Yet: 1"]
+            ["Range: bytes=0-1", "If-Match: \"1\"", "Authorization: Basic eDp4", "Isochrone-Consistency: quorum", "Not-Invented-Yet: 1"]
         {
             assert!(!is_simple("GET", field), "{field}");
         }
@@ -144,13 +168,14 @@ mod tests {
 
     #[test]
     fn a_write_is_simple_unless_a_header_affects_it() {
-        for field in ["Accept: */*", "Content-Type: text/plain", "Isochrone-Session: x", "User-Agent: Origin"] {
+        for field in ["Accept: */*", "Content-Type: text/plain", "Isochrone-Session: x", "User-Agent: Origin", "Authorization: Bearer x"] {
             assert!(is_simple("PUT", field) && is_simple("DELETE", field), "{field}");
         }
         for field in [
             "If-Match: \"1\"",
             "If-None-Match: *",
-            "Authorization: Bearer x",
+            "Authorization: Bearer",
+            "Authorization: Bearer x\r\nAuthorization: Bearer x",
             "Origin: http://x",
             "Cache-Control: max-age=1",
             "Content-Encoding: gzip",

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone_edge::{Auth, ClientListener, EdgeLimits, FileOptions, ListenerOptions, Object};
+use isochrone_edge::{Auth, ClientListener, EdgeLimits, FileOptions, ListenerOptions, Object, Right};
 use isochrone_ident::{Hlc, Incarnation, NodeId, Version};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::model::{Model, api};
+use crate::rights::token;
 
 /// A header that has no effect, but forces the slow path.
 const SLOW_PATH_HEADER: &str = "te: trailers\r\n";
@@ -22,9 +23,13 @@ fn start() -> (ClientListener, Arc<Model>) {
 }
 
 fn start_with(limits: EdgeLimits) -> (ClientListener, Arc<Model>) {
+    start_with_auth(Auth::none(), limits)
+}
+
+fn start_with_auth(auth: Auth, limits: EdgeLimits) -> (ClientListener, Arc<Model>) {
     let model = Model::new();
     let options = ListenerOptions { address: "127.0.0.1:0".parse().unwrap(), threads: 1, tls: None, limits: limits.clone() };
-    (ClientListener::start(&options, api(&model, Auth::none(), limits)).unwrap(), model)
+    (ClientListener::start(&options, api(&model, auth, limits)).unwrap(), model)
 }
 
 /// A response's status line, its headers except `date`, and its dechunked body.
@@ -144,6 +149,43 @@ async fn the_fast_path_responds_like_the_slow_path() {
     }
     let drained = short.0.drain(Duration::from_secs(5)).await;
     assert_eq!(drained.cut, 0);
+}
+
+#[tokio::test]
+async fn the_fast_path_checks_tokens_like_the_slow_path() {
+    let start = || {
+        let tokens = vec![
+            token("all", None, &[Right::Admin]),
+            token("reader", Some("data"), &[Right::Read]),
+            token("writer", Some("data"), &[Right::Write]),
+            token("other", Some("cache"), &[Right::Admin]),
+        ];
+        start_with_auth(Auth::tokens(tokens), EdgeLimits::default())
+    };
+    let (fast, slow) = (start(), start());
+    // The first round puts the namespaces into the thread's cache, so that the fast path is open to the others.
+    for (credentials, read_status) in [
+        ("authorization: Bearer all\r\n", "200"),
+        ("authorization: bEARER   all \r\n", "200"),
+        ("authorization: Bearer reader\r\n", "200"),
+        ("authorization: Bearer writer\r\n", "403"),
+        ("authorization: Bearer other\r\n", "403"),
+        ("authorization: Bearer wrong\r\n", "401"),
+        ("authorization: Bearer \r\n", "401"),
+        ("authorization: Basic all\r\n", "401"),
+        ("authorization: Bearer all\r\nauthorization: Bearer all\r\n", "401"),
+        ("", "401"),
+    ] {
+        for (_, model) in [&fast, &slow] {
+            model.keys.lock().unwrap().insert(("data".to_owned(), b"a".to_vec()), object(Bytes::from_static(b"secret")));
+        }
+        let fast_responses = send_each(fast.0.address(), &REQUESTS, credentials).await;
+        let slow_responses = send_each(slow.0.address(), &REQUESTS, &format!("{credentials}{SLOW_PATH_HEADER}")).await;
+        assert!(fast_responses[1].0.contains(read_status), "{credentials}: {}", fast_responses[1].0);
+        for (request, (fast, slow)) in REQUESTS.iter().zip(fast_responses.into_iter().zip(slow_responses)) {
+            assert_eq!(fast, slow, "{credentials}{request:?}");
+        }
+    }
 }
 
 #[tokio::test]

@@ -120,17 +120,24 @@ impl ActiveIssuers {
 impl TokenVerifier for JwtTokens {
     fn verify<'a>(&'a self, token: &'a [u8]) -> BoxFuture<'a, Result<Arc<Token>, TokenRejection>> {
         Box::pin(async move {
-            let active = lock(&self.active).clone().ok_or(TokenRejection::Unknown)?;
-            let (sha256, now) = (Sha256::digest(token).into(), self.now());
-            if let Some(known) = active.cached(&sha256, now).filter(|known| !known.keys.iter().any(|(source, _)| source.is_due(now))) {
-                return Ok(Arc::clone(&known.token));
+            if let Some(known) = self.verify_without_waiting(token) {
+                return Ok(known);
             }
-            active.fetch_and_verify(token, now).await.map_err(|error| match error {
+            let active = lock(&self.active).clone().ok_or(TokenRejection::Unknown)?;
+            active.fetch_and_verify(token, self.now()).await.map_err(|error| match error {
                 TokenError::NoKeys => TokenRejection::Unavailable,
                 TokenError::Invalid(JwtError::Malformed) => TokenRejection::Unknown,
                 TokenError::Invalid(why) => TokenRejection::Invalid(why.to_string()),
             })
         })
+    }
+
+    fn verify_without_waiting(&self, token: &[u8]) -> Option<Arc<Token>> {
+        let active = lock(&self.active).clone()?;
+        let now = self.now();
+        let known = active.cached(&Sha256::digest(token).into(), now)?;
+        let needs_new_keys = known.keys.iter().any(|(source, _)| source.is_due(now));
+        (!needs_new_keys).then(|| Arc::clone(&known.token))
     }
 
     fn current(&self, sha256: &[u8; 32]) -> Option<Arc<Token>> {
