@@ -355,6 +355,8 @@ pub enum Mutation {
     ExpireOnePage,
     /// R3: a read ignores this daemon's last write as soon as its home misses some heartbeats.
     ReadPastSilentHome,
+    /// C6: a read of keys at two homes does not check that its local keys have stayed the same.
+    ReadHomesApart,
     /// R3: a home lists keys for a forwarded batch.
     ListAtHome,
     /// C10: after a start with a fast clock, recovery waits for the peers' writes up to the present.

@@ -2,6 +2,7 @@
 
 mod abandoned_locks;
 mod accidents;
+mod bundles;
 mod cache_engine;
 mod changing_replicas;
 mod contention;

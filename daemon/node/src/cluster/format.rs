@@ -18,6 +18,8 @@ pub(crate) const CACHE_DATABASES: u32 = 8;
 pub(crate) const EVICTIONS: u32 = 8;
 /// The first cluster format in which forwarded replies have notices, messages follow their writes, and expiries are logged on time.
 pub(crate) const REDIS_NOTICES: u32 = 8;
+/// The first cluster format in which neighbours send each other bundles of Redis commands.
+pub(crate) const REDIS_BUNDLES: u32 = 8;
 /// The first cluster format whose slot tables follow the round trips, and whose namespaces can have policies.
 pub(crate) const LATENCY_TABLES: u32 = 8;
 /// The first cluster format with small hedges, copies of a daemon's own writes, partial watermarks and fences of forwarded batches.

@@ -15,7 +15,9 @@ use isochrone_redis::Reply;
 use isochrone_redis::internal::CommandResult;
 use tokio::time::Instant;
 
+use super::bundles::PartError;
 use super::execution::{Executed, Role};
+use super::fast_path::FastOptions;
 use super::forwarding::Forwarded;
 use super::hand_over::RouteTicket;
 use super::home_locks::HomeLocks;
@@ -95,8 +97,41 @@ impl RedisPath {
                 drop(routed);
                 Box::pin(self.run_strong(batch)).await
             }
-            _ => self.run_at(routed, &batch, Instant::now() + BATCH_TIMEOUT).await,
+            // The listener has tried this daemon's fast path.
+            Route::Here => Box::pin(self.run_at(routed, &batch, Instant::now() + BATCH_TIMEOUT)).await,
+            _ => self.run_fast_first(routed, &batch).await,
         }
+    }
+
+    /// Runs as much of a batch as possible on the fast path of its keys' homes, and the rest on the slow path.
+    async fn run_fast_first(self: &Arc<Self>, (mut route, ticket): (Route, RouteTicket), batch: &RedisBatch) -> Replies {
+        let deadline = Instant::now() + BATCH_TIMEOUT;
+        let is_pipeline = !batch.is_transaction && batch.watched.is_empty() && batch.misses.is_empty();
+        let mut results = match route {
+            Route::Here if is_pipeline => {
+                let options = FastOptions { reply_bytes_max: UNCHARGED_BYTES, ..FastOptions::local(batch.notice_level) };
+                self.try_pipeline(&batch.database, &batch.commands, options)
+            }
+            Route::Home(home) if is_pipeline => match self.try_at_home(home, batch).await {
+                Ok(results) => results,
+                Err(PartError::Unreachable) => {
+                    route = Route::Here;
+                    Vec::new()
+                }
+                Err(PartError::Failed(refusal)) => return Err(refusal),
+            },
+            Route::Several if is_pipeline => Vec::from_iter(Box::pin(self.try_read_at_two_homes(batch)).await),
+            _ => Vec::new(),
+        };
+        if results.is_empty() {
+            return Box::pin(self.run_at((route, ticket), batch, deadline)).await;
+        }
+        if results.len() < batch.commands.len() {
+            let rest = part_of(batch, batch.commands[results.len()..].to_vec());
+            let ran = Box::pin(self.run_at((route, ticket), &rest, deadline)).await;
+            results.extend(ran.map_or_else(|refusal| self.refuse(&rest.commands, &refusal.to_redis_error()), Option::unwrap_or_default));
+        }
+        Ok(Some(results))
     }
 
     fn route(&self, database: &RedisDatabase, shape: &BatchShape) -> Result<(Route, RouteTicket), Refusal> {
@@ -309,7 +344,7 @@ impl RedisPath {
             let run_part = |(route, indexes): (&Route, &Vec<usize>)| {
                 let part = part_of(batch, indexes.iter().map(|index| batch.commands[*index].clone()).collect());
                 let routed = (*route, Arc::clone(&ticket));
-                async move { self.run_at(routed, &part, Instant::now() + BATCH_TIMEOUT).await }
+                async move { self.run_fast_first(routed, &part).await }
             };
             let parts = Vec::from_iter(by_route.iter().map(run_part));
             drop(ticket);

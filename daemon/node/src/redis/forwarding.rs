@@ -10,12 +10,14 @@ use isochrone_gossip::CallError;
 use isochrone_ident::{Hlc, NodeId, lock};
 use isochrone_redis::internal::{CommandResult, decode_reply};
 use isochrone_redis::{Protocol, Reply};
+use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use super::execution::{Executed, Role, partly_applied};
 use super::home_locks::HomeLocks;
 use super::messages::{
-    ForwardedBatch, ForwardedLevel, ForwardedMiss, ForwardedNotice, ForwardedOptions, ForwardedOutcome, RedisRequest, UnderLocks,
+    EncodedResult, ForwardedBatch, ForwardedLevel, ForwardedMiss, ForwardedNotice, ForwardedOptions, ForwardedOutcome, RedisRequest,
+    UnderLocks,
 };
 use super::shape::BatchShape;
 use super::{BATCH_TIMEOUT, REACHABILITY_POLL, RedisPath};
@@ -27,7 +29,7 @@ use crate::options::Mutation;
 /// The time for a batch to reach its home and run there, if the home's clock is as far ahead as it may be.
 const FENCE_MARGIN: Duration = Duration::from_millis(500);
 /// A larger batch may need longer than that.
-const FENCED_BYTES_MAX: usize = 256 << 10;
+pub(super) const FENCED_BYTES_MAX: usize = 256 << 10;
 
 /// The result of sending a batch to another daemon.
 pub(super) enum Forwarded {
@@ -40,6 +42,19 @@ pub(super) fn encoded(reply: &Reply, protocol: Protocol) -> Bytes {
     let mut bytes = Vec::new();
     reply.encode(protocol, &mut bytes);
     bytes.into()
+}
+
+pub(super) fn encode_results(results: Vec<CommandResult>, protocol: Protocol) -> Vec<EncodedResult> {
+    let encode = |CommandResult { reply, notices }| (encoded(&reply, protocol), notices.into_iter().map(ForwardedNotice).collect());
+    results.into_iter().map(encode).collect()
+}
+
+/// `None` if a reply is malformed.
+pub(super) fn decode_results(results: Vec<EncodedResult>) -> Option<Vec<CommandResult>> {
+    let decode = |(reply, notices): EncodedResult| {
+        Some(CommandResult { reply: decode_reply(reply)?, notices: notices.into_iter().map(|notice| notice.0).collect() })
+    };
+    results.into_iter().map(decode).collect()
 }
 
 impl RedisPath {
@@ -127,10 +142,7 @@ impl RedisPath {
                 if let RedisRequest::RunWithNotices(sent, _) = &request {
                     self.keep_written(batch, &sent.commands, written, home, clock);
                 }
-                let decode = |(reply, notices): (_, Vec<ForwardedNotice>)| {
-                    Some(CommandResult { reply: decode_reply(reply)?, notices: notices.into_iter().map(|notice| notice.0).collect() })
-                };
-                (results.into_iter().map(decode).collect(), clock)
+                (decode_results(results), clock)
             }
             Ok(ForwardedOutcome::Ran { replies, clock }) => {
                 let mut commands = batch.commands.iter();
@@ -155,31 +167,42 @@ impl RedisPath {
         if results.len() > batch.commands.len() || (results.is_empty() && !batch.commands.is_empty()) {
             return Err(Refusal::OutcomeUnknown { detail: format!("{home} sent the wrong number of replies").into() });
         }
-        // A flush or a plain write that follows must get a later version.
-        if shape.may_write && self.local.stamps.observe(clock, self.local.now()).is_ok() {
-            lock(&self.state.forwarded).note(home, clock);
+        if shape.may_write && self.follow_forwarded_write(home, clock) {
             self.record_forwarded(&batch.database, &shape.keys, (home, clock), deadline).await;
         }
         Ok(Forwarded::Done(Executed::Ran(results)))
+    }
+
+    /// Orders this daemon's later writes, flushes and listings after a write at `home`. Returns `false` if that clock is too far ahead.
+    pub(super) fn follow_forwarded_write(&self, home: NodeId, clock: Hlc) -> bool {
+        let is_accepted = self.local.stamps.observe(clock, self.local.now()).is_ok();
+        if is_accepted {
+            lock(&self.state.forwarded).note(home, clock);
+        }
+        is_accepted
     }
 
     /// The fence for a batch's first attempts. One that needs longer, because it is large or slow, goes without.
     fn fence_for(&self, batch: &RedisBatch, deadline: Instant) -> Option<Hlc> {
         let is_new = deadline.saturating_duration_since(Instant::now()) > BATCH_TIMEOUT - FENCE_MARGIN;
         let is_small = batch.commands.iter().flatten().map(Bytes::len).sum::<usize>() <= FENCED_BYTES_MAX;
+        (is_new && is_small).then(|| self.new_fence())
+    }
+
+    pub(super) fn new_fence(&self) -> Hlc {
         let now = self.local.now().max(self.local.stamps.last().wall());
-        (is_new && is_small).then(|| Hlc::at(now.plus_millis(self.local.options.clock.ahead_ms_max + millis(FENCE_MARGIN))))
+        Hlc::at(now.plus_millis(self.local.options.clock.ahead_ms_max + millis(FENCE_MARGIN)))
     }
 
     /// Sends a batch that may write. If that arrived at a silent home after all, it would replace the client's next write. So this gives up
     /// on the home only once this daemon's clock has passed the fence (R4).
-    async fn call_until_fenced(
+    pub(super) async fn call_until_fenced<T: DeserializeOwned>(
         &self,
         home: NodeId,
         request: &RedisRequest,
         fence: Option<Hlc>,
         deadline: Instant,
-    ) -> Result<ForwardedOutcome, CallError> {
+    ) -> Result<T, CallError> {
         let Some(fence) = fence else { return self.call(home, request, deadline).await };
         let fenced_off = async {
             loop {
@@ -235,8 +258,6 @@ impl RedisPath {
         };
         match executed {
             Ok(Executed::Ran(results)) if notice_level.is_some() => {
-                let encode =
-                    |CommandResult { reply, notices }| (encoded(&reply, protocol), notices.into_iter().map(ForwardedNotice).collect());
                 // No other response has this clock, so the states include every write whose response has the same or an earlier one.
                 let clock =
                     if role == Role::StandIn { self.local.stamps.issue_untracked(self.local.now()).hlc } else { self.local.stamps.last() };
@@ -244,7 +265,7 @@ impl RedisPath {
                     Some(opening) => self.written_states(&batch, from, opening).await,
                     None => Vec::new(),
                 };
-                ForwardedOutcome::RanWithNotices { results: results.into_iter().map(encode).collect(), clock, written }
+                ForwardedOutcome::RanWithNotices { results: encode_results(results, protocol), clock, written }
             }
             Ok(Executed::Ran(results)) => ForwardedOutcome::Ran {
                 replies: self.publish_all(&batch.database, results).iter().map(|reply| encoded(reply, protocol)).collect(),

@@ -1,21 +1,18 @@
-//! Eventual keys whose home is this daemon: loading them, recording effects, and the fast path for a command on one of them.
+//! Eventual keys whose home is this daemon: loading them, and recording and storing their effects.
 
 use std::sync::Arc;
 
-use isochrone_command::internal::UNCHARGED_BYTES;
-use isochrone_command::{KeyVersion, Level, RedisDatabase, Refusal};
+use isochrone_command::{KeyVersion, Level, Refusal};
 use isochrone_config::{Mode, NamespaceSpec, Retention};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros, lock};
 use isochrone_quorum::Revision;
-use isochrone_redis::internal::{CommandResult, NoticeLevel, Property};
-use isochrone_redis::{Batch, Command, Effect, Entry, Keyspace, NotLoaded, ScanPage, Value};
+use isochrone_redis::{Effect, Entry, Value};
 use isochrone_replica::internal::{CachedValue, FillOrder, after_collected, delete, deleted_unread, edit, invalidated};
 use isochrone_replica::{EditStamp, Record, RedisObject};
 use isochrone_store::internal::{Access, Lookup, ReplicaStore, ReplicatedCache, StoredKey};
 use isochrone_store::{CachedWrite, Durability, Placed, Write, WriteSet};
 use tokio::time::Instant;
 
-use super::interpreters::interpreter_for;
 use super::redundant_writes::step_from;
 use super::{RedisPath, records};
 use crate::cluster::identity::HLC_HIGH;
@@ -106,132 +103,7 @@ impl<'a> LoadedKey<'a> {
     }
 }
 
-/// The keyspace of a command with at most one key.
-struct SingleKey<'a, 'b> {
-    path: &'a RedisPath,
-    ns: &'a Namespace,
-    loaded: Option<&'a mut LoadedKey<'b>>,
-    now_ms: i64,
-}
-
-impl Keyspace for SingleKey<'_, '_> {
-    fn entry(&mut self, key: &[u8]) -> Result<&mut Option<Entry>, NotLoaded> {
-        self.loaded.as_mut().filter(|loaded| loaded.key.as_bytes() == key).map(|loaded| &mut loaded.entry).ok_or(NotLoaded)
-    }
-
-    fn report_refusal(&self, command: &'static str, error: &str) {
-        self.path.state.refused.refuse(command, error);
-    }
-
-    fn report_change(&mut self, _: &[u8]) {
-        if let Some(loaded) = &mut self.loaded {
-            loaded.has_changed = true;
-        }
-    }
-
-    fn report_claim(&self, key: &[u8]) {
-        self.path.record_claim(self.ns, key, self.now_ms);
-    }
-
-    fn report_removal(&self, key: &[u8]) {
-        self.path.state.lock_keys.record_removal(self.ns, key, self.now_ms);
-    }
-
-    fn load_bytes(&mut self, _: &[u8]) -> Result<(), NotLoaded> {
-        Err(NotLoaded)
-    }
-
-    fn scan(&mut self, _: &[u8], _: u64, _: usize, _: i64) -> Result<ScanPage, NotLoaded> {
-        Err(NotLoaded)
-    }
-
-    fn key_count(&mut self, _: i64) -> Result<u64, NotLoaded> {
-        Err(NotLoaded)
-    }
-
-    fn random_key(&mut self, _: u64, _: i64) -> Result<Option<bytes::Bytes>, NotLoaded> {
-        Err(NotLoaded)
-    }
-
-    /// `PUBLISH` does not take the fast path.
-    fn subscriber_count(&self, _: &[u8]) -> usize {
-        0
-    }
-}
-
 impl RedisPath {
-    /// The fast path: runs a command on one local key, if it only reads or the key is evictable. It gives up wherever the slow path
-    /// would wait or fail.
-    pub(crate) fn try_run(
-        &self,
-        database: &RedisDatabase,
-        command: &Command,
-        arguments: &[&[u8]],
-        level: NoticeLevel,
-    ) -> Option<CommandResult> {
-        let mut keys = command.keys(arguments);
-        let (key, view) = (keys.next(), self.local.view.load());
-        let is_slow = keys.next().is_some() || command.is_script() || command.needs_strong_keys() || command.has(Property::MeasuresRecord);
-        if is_slow || !self.formats.allows_redis() || self.local.is_out_of_cluster() || !view.may_keep(database.namespaces()) {
-            return None;
-        }
-        let spec = view.namespace(key.map_or(&database.namespace, |key| database.namespace_of(key)))?;
-        let (interpreter, limits) = (interpreter_for(&self.state.scripts).ok()?, self.limits(spec));
-        let run = |loaded: Option<&mut LoadedKey<'_>>, now_ms| {
-            let mut keyspace = SingleKey { path: self, ns: &spec.name, loaded, now_ms };
-            let mut batch = Batch::new(&mut keyspace, &interpreter, &limits, now_ms, self.state.seed());
-            batch.set_notice_level(level);
-            let reply = batch.run_resolved(command, arguments).ok()?;
-            if batch.reply_bytes() > UNCHARGED_BYTES && !self.state.memory.has_room(batch.reply_bytes()) {
-                return None;
-            }
-            Some((batch.result_of(reply), batch.commit().effects))
-        };
-        let Some(key) = key else {
-            return (!command.may_write()).then(|| run(None, self.now_ms()))?.map(|(reply, _)| reply);
-        };
-        let mut loaded = LoadedKey::missing(spec, Key::long(key).ok()?);
-        let needs_sync = command.may_write() && spec.keeping == Retention::Durable;
-        if spec.mode == Mode::Strong || needs_sync {
-            return None;
-        }
-        let _guard = self.state.locks.of(loaded.slot).try_lock().ok()?;
-        if !self.is_serving(&view, spec, loaded.slot) || self.home_of(&view, spec, loaded.slot) != Some(self.local.id()) {
-            return None;
-        }
-        if !command.overwrites(arguments) {
-            if command.deletes() {
-                loaded.access = KeyAccess::Delete;
-            } else if command.only_inspects() {
-                loaded.access = KeyAccess::Inspect;
-            }
-            let stable = self.watermarks.stable();
-            let record = self.read_local(&loaded, false).ok()?.in_memory()?;
-            self.load_local_record(&mut loaded, record, stable);
-            if !self.reads.states.is_complete(spec, loaded.record.as_ref()) {
-                return None;
-            }
-        }
-        let now = self.local.now();
-        let now_ms = now.millis().cast_signed();
-        let (reply, effects) = run(Some(&mut loaded), now_ms)?;
-        if effects.iter().any(|(_, effect)| *effect != Effect::Expired) {
-            self.writes.check_writable(&view, &spec.name, now).ok()?;
-            let first = self.local.stamps.issue(now);
-            let effects = effects.into_iter().map(|(_, effect)| effect);
-            if !(self.record_effects(&mut loaded, effects, &mut Some(first), now_ms).is_ok() && self.put_in_memory(&loaded, first)) {
-                self.local.stamps.settle(first);
-                return None;
-            }
-        }
-        if !command.may_write() {
-            self.count_lookup(&view, &loaded, loaded.access == KeyAccess::Use, now_ms);
-        }
-        self.local.traffic.count_key(&spec.name, key, command.may_write());
-        self.unload(loaded);
-        Some(reply)
-    }
-
     /// Counts a read as a hit or a miss, and reports a hit that is a use (C9).
     pub(super) fn count_lookup(&self, view: &ClusterView, loaded: &LoadedKey<'_>, is_use: bool, now_ms: i64) {
         let is_hit = loaded.exists(now_ms) && !matches!(loaded.entry, Some(Entry { value: Value::RemoteString, .. }));
@@ -381,7 +253,7 @@ impl RedisPath {
     }
 
     /// Stores an evictable key's record without waiting, if the cache accepts it. That settles `issued`.
-    fn put_in_memory(&self, loaded: &LoadedKey<'_>, issued: Version) -> bool {
+    pub(super) fn put_in_memory(&self, loaded: &LoadedKey<'_>, issued: Version) -> bool {
         let LoadedKey { spec, slot, key, stored, record: Some(record), .. } = loaded else { return false };
         let write = CachedWrite { slot: *slot, ns: &spec.name, key, record, includes: *stored, issued: issued.hlc };
         spec.keeping == Retention::Evictable && self.store.put_in_memory(write)

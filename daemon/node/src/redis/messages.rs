@@ -48,7 +48,56 @@ pub(super) enum RedisRequest {
     AwaitReadable(EarlierWrites),
     /// Watched keys. The response has their versions after the receiver's redundant writes.
     SkipRedundant(Namespace, Vec<(Key, u128)>),
+    /// The response is a [`BundleResponse`].
+    Bundle(Bundle),
 }
+
+/// The requests of several clients for a neighbour's fast path.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Bundle {
+    /// The sender's clock. The commands are ordered after it.
+    pub(super) clock: Hlc,
+    /// The receiver writes nothing at a later timestamp (R4).
+    pub(super) fence: Hlc,
+    pub(super) parts: Vec<BundlePart>,
+}
+
+/// One client's request in a [`Bundle`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct BundlePart {
+    pub(super) ns: Namespace,
+    /// The sender's last flush of the namespace.
+    pub(super) flush: Option<Version>,
+    pub(super) work: BundledWork,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum BundledWork {
+    /// Runs a pipeline.
+    Run { commands: Vec<Vec<Bytes>>, is_resp3: bool, notice_level: ForwardedLevel },
+    /// Reads keys as they are at one time.
+    Read(Vec<Key>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct BundleResponse {
+    /// One for each part.
+    pub(super) outcomes: Vec<BundledOutcome>,
+    /// The receiver's clock afterwards.
+    pub(super) clock: Hlc,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum BundledOutcome {
+    /// Nothing was run.
+    Declined,
+    /// The commands that have no result were not run.
+    Ran(Vec<EncodedResult>),
+    Records(Vec<Option<Record>>),
+}
+
+/// A command's encoded reply, and its notices.
+pub(super) type EncodedResult = (Bytes, Vec<ForwardedNotice>);
 
 /// The writes that a message follows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -205,7 +254,7 @@ pub(super) enum ForwardedOutcome {
     /// Nothing was run, because another replica stands in for the receiver. Since cluster format 4.
     Away,
     /// Like `Ran`, with each reply's notices. Since cluster format 8.
-    RanWithNotices { results: Vec<(Bytes, Vec<ForwardedNotice>)>, clock: Hlc, written: Vec<WrittenState> },
+    RanWithNotices { results: Vec<EncodedResult>, clock: Hlc, written: Vec<WrittenState> },
 }
 
 /// A frame of [`crate::wire::MESSAGES`].

@@ -1,9 +1,9 @@
 //! Runs Redis commands (the R rules).
 //!
 //! ```text
-//!   try_run: one key, in memory ─────────────────────────────┐
-//!   run ──> dispatch ──> all keys have one other home? ──> forward ══QUIC══> the home's execution
-//!              │                                             │
+//!   try_run: the fast path, for keys in memory <══QUIC══ a neighbour's bundle
+//!   run ──> dispatch ──> all keys have one other home? ──> bundle, or else forward ══QUIC══> the home's execution
+//!              │
 //!              └──> execution: load keys ──> Batch::run ──> commit: strong keys on condition,
 //!                      ^  a script waits for a key    │             local keys under their locks,
 //!                      └──────────────────────────────┘             other keys as commands for their homes
@@ -12,9 +12,11 @@
 //! The *home* of an eventual key is the replica that runs all of a region's commands on it, one at a time (R3). Keys at other
 //! homes are locked there before they are loaded (C6).
 
+mod bundles;
 mod commit;
 mod dispatch;
 mod execution;
+mod fast_path;
 mod fill_guard;
 mod flush;
 mod forwarding;
@@ -65,6 +67,7 @@ use isochrone_store::Store;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
+use self::bundles::OpenBundles;
 pub(crate) use self::flush::spread_flushes;
 use self::groups::{ContendedSlots, KeyQueues};
 use self::hand_over::AwayHomes;
@@ -130,6 +133,7 @@ pub(crate) struct RedisState {
     away: AwayHomes,
     /// The latest view whose moved homes have taken over.
     handed_over: ArcSwap<ClusterView>,
+    bundles: OpenBundles,
     queues: KeyQueues,
     lock_keys: LockKeys,
     redundant_writes: RedundantWrites,
@@ -164,6 +168,7 @@ impl RedisState {
             granted: GrantedLocks::default(),
             away: AwayHomes::default(),
             handed_over: ArcSwap::new(view),
+            bundles: OpenBundles::default(),
             queues: KeyQueues::default(),
             lock_keys: LockKeys::default(),
             redundant_writes: RedundantWrites::default(),
@@ -258,6 +263,7 @@ impl RedisPath {
         Ok(match wire::read(body)? {
             RedisRequest::Run(batch) => wire::encode(&self.run_forwarded(from, batch, ForwardedOptions::default(), deadline).await),
             RedisRequest::RunWithNotices(batch, options) => wire::encode(&self.run_forwarded(from, batch, options, deadline).await),
+            RedisRequest::Bundle(bundle) => wire::encode(&self.run_bundle(bundle)),
             RedisRequest::SkipRedundant(ns, watched) => wire::encode(&self.state.redundant_writes.follow(&ns, &watched)),
             RedisRequest::EarlierWrites => wire::encode(&self.writes_so_far()),
             RedisRequest::AwaitArrival(writes) => wire::encode(&self.await_arrival(from, &writes, deadline).await),

@@ -4,7 +4,7 @@ use isochrone_ident::Key;
 use isochrone_pins::MessagePins;
 
 use super::messages::{
-    Arrival, FlushTimes, ForwardedOutcome, LockOutcome, MessageFrame, PublishedMessage, RedisRequest, SubscriptionUpdate,
+    Arrival, BundleResponse, FlushTimes, ForwardedOutcome, LockOutcome, MessageFrame, PublishedMessage, RedisRequest, SubscriptionUpdate,
 };
 
 #[test]
@@ -12,6 +12,7 @@ fn m3_messages_keep_their_bytes() {
     MessagePins::default()
         .message::<RedisRequest>("request", [])
         .message::<ForwardedOutcome>("forwarded-outcome", [])
+        .message::<BundleResponse>("bundle-response", [])
         .message::<LockOutcome>("lock-outcome", [])
         .message::<FlushTimes>("flush-times", [])
         .message::<Option<Key>>("cursor-position", [])
