@@ -10,6 +10,7 @@ mod close;
 mod disk_space;
 
 use std::future::pending;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -47,6 +48,9 @@ const BACKPRESSURE_DELAY_MAX: Duration = Duration::from_millis(100);
 
 /// How long after the first direct write a commit starts. Values written in the meantime share that commit.
 const REGISTER_DELAY: Duration = Duration::from_millis(1);
+/// The same after a commit of [`BUSY_WRITES`]. Each commit wakes threads here and at every replica. Larger ones may have left a backlog.
+const BUSY_REGISTER_DELAY: Duration = Duration::from_millis(5);
+const BUSY_WRITES: Range<usize> = 8..512;
 
 /// The work of one group commit.
 #[derive(Default)]
@@ -127,6 +131,7 @@ pub(crate) struct EventualCommitter {
     needs_cleanup: bool,
     /// When to register the pending direct writes.
     register_at: Option<Instant>,
+    register_delay: Duration,
     is_closing: bool,
 }
 
@@ -164,6 +169,7 @@ impl EventualCommitter {
             failed: None,
             needs_cleanup: false,
             register_at: None,
+            register_delay: REGISTER_DELAY,
             is_closing: false,
         }
     }
@@ -233,7 +239,7 @@ impl EventualCommitter {
             () = until(register_at), if !has_failed => return WakeReason::Due,
             () = until(flush_at), if !has_failed => return WakeReason::Due,
             () = self.shared.cache.pending.wait_for_pending(), if register_at.is_none() && !has_failed => {
-                self.register_at = Some(Instant::now() + REGISTER_DELAY);
+                self.register_at = Some(Instant::now() + self.register_delay);
                 return WakeReason::BackgroundWork;
             }
             () = until(settle_at), if !has_failed => Ok(()),
@@ -282,6 +288,7 @@ impl EventualCommitter {
         }
         self.register_at = None;
         let (mut claimed, mut facts) = self.keeper.claim_pending(self.shared.may_split.load(Ordering::Acquire));
+        self.register_delay = if BUSY_WRITES.contains(&claimed.len()) { BUSY_REGISTER_DELAY } else { REGISTER_DELAY };
         if let Some(registrar) = self.shared.registrar.get().filter(|_| !claimed.is_empty()) {
             facts.extend(registrar.facts());
             if !registrar.needs_log() {
@@ -333,7 +340,7 @@ impl EventualCommitter {
             host.dropped_bytes(&without_bytes);
         }
         if self.keeper.has_unlogged_evictions() {
-            self.register_at.get_or_insert_with(|| Instant::now() + REGISTER_DELAY);
+            self.register_at.get_or_insert_with(|| Instant::now() + self.register_delay);
         }
         if !expired.is_empty()
             && let Some((_, observer)) = self.shared.expiry_observer.get()
