@@ -9,6 +9,18 @@ use crate::Failure;
 use crate::cluster::{Cluster, REQUEST_TIMEOUT, Region};
 use crate::http_client::{self, HttpConnection};
 
+/// The token of all admin requests. A daemon without tokens ignores it.
+pub(crate) const ADMIN_TOKEN: &str = "benchmark-admin-0123456789abcdef";
+
+/// The header line that presents a token.
+pub(crate) fn bearer(token: &str) -> String {
+    format!("Authorization: Bearer {token}\r\n")
+}
+
+fn get(path: &str) -> Vec<u8> {
+    http_client::with_body("GET", path, &bearer(ADMIN_TOKEN), b"")
+}
+
 /// A daemon's counters and gauges at one moment, in the Prometheus text format.
 #[derive(Debug, Clone, Default)]
 pub struct Scrape(String);
@@ -20,7 +32,7 @@ impl Scrape {
     /// Fails if the daemon does not respond.
     pub fn of(admin: SocketAddr) -> Result<Self, Failure> {
         let mut conn = HttpConnection::connect(admin, REQUEST_TIMEOUT)?;
-        let response = conn.round_trip(&http_client::get("/metrics"))?;
+        let response = conn.round_trip(&get("/metrics"))?;
         if !response.is_ok() {
             return Err(format!("{admin} returned {} for /metrics", response.status).into());
         }
@@ -68,7 +80,7 @@ pub fn sent_bytes(cluster: &Cluster) -> Result<u64, Failure> {
 /// # Errors
 /// Fails unless the daemon responds with 2xx and JSON.
 pub fn get_json(admin: SocketAddr, path: &str) -> Result<Value, Failure> {
-    document(admin, &http_client::get(path), path)
+    document(admin, &get(path), path)
 }
 
 fn document(admin: SocketAddr, request: &[u8], path: &str) -> Result<Value, Failure> {
@@ -128,8 +140,12 @@ pub fn apply(region: &Region, text: &str) -> Result<(), Failure> {
 }
 
 pub(crate) fn apply_at(admin: SocketAddr, text: &str) -> Result<(), Failure> {
+    apply_with(admin, ADMIN_TOKEN, text)
+}
+
+pub(crate) fn apply_with(admin: SocketAddr, token: &str, text: &str) -> Result<(), Failure> {
     let path = "/v1/admin/apply";
-    let request = http_client::with_body("POST", path, "Content-Type: application/toml\r\n", text.as_bytes());
+    let request = http_client::with_body("POST", path, &(bearer(token) + "Content-Type: application/toml\r\n"), text.as_bytes());
     document(admin, &request, path).map(drop)
 }
 

@@ -192,13 +192,6 @@ impl Cluster {
         self.regions.iter().find(|region| region.name == name).ok_or_else(|| format!("no region {name}; there are {}", names()).into())
     }
 
-    /// The round-trip time from a region to the nearest majority of all regions, including itself. It is the lower bound (floor) for a
-    /// quorum operation.
-    #[must_use]
-    pub fn quorum_round_trip(&self, region: &str) -> Duration {
-        self.quorum_round_trip_of(region, self.regions.iter().map(|other| other.name.as_str()))
-    }
-
     /// The round-trip time from a region to the nearest majority of `replicas`, which may include the region itself.
     #[must_use]
     pub fn quorum_round_trip_of<'a>(&self, region: &str, replicas: impl IntoIterator<Item = &'a str>) -> Duration {

@@ -288,12 +288,13 @@ pub fn cpu_time(pid: u32) -> Result<Duration, Failure> {
     Ok(Duration::from_millis(ticks * 1000 / TICKS))
 }
 
-/// The same for the children of this process that have exited and were waited for.
+/// The same for its children that have exited and were waited for.
 ///
 /// # Errors
-/// Fails without `/proc`.
-pub fn children_cpu_time() -> Result<Duration, Failure> {
-    let ticks = ticks_in(&fs::read_to_string("/proc/self/stat")?, 16).ok_or("/proc/self/stat has no processor time")?;
+/// Fails if the process has exited.
+pub fn children_cpu_time(pid: u32) -> Result<Duration, Failure> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    let ticks = ticks_in(&stat, 16).ok_or_else(|| format!("process {pid} has no processor time"))?;
     Ok(Duration::from_millis(ticks * 1000 / TICKS))
 }
 
@@ -312,48 +313,6 @@ fn kibibytes_in(status: &str, name: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix(name))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kib * 1024)
-}
-
-/// The bytes that a process, and the children that it has waited for, have read and written (proc_pid_io(5)).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FileTraffic {
-    /// `rchar`, which includes reads from the page cache.
-    pub read: u64,
-    /// `write_bytes`: the pages that were made dirty or written directly. It includes files that were removed before writeback.
-    pub written: u64,
-}
-
-/// A process's file traffic since its start.
-///
-/// # Errors
-/// Fails if the process has exited, or the kernel does not count I/O.
-pub fn file_traffic(pid: u32) -> Result<FileTraffic, Failure> {
-    let counters = fs::read_to_string(format!("/proc/{pid}/io"))?;
-    file_traffic_in(&counters).ok_or_else(|| format!("process {pid} has no I/O counters").into())
-}
-
-fn file_traffic_in(counters: &str) -> Option<FileTraffic> {
-    let counter = |name| counters.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
-    Some(FileTraffic { read: counter("rchar:")?, written: counter("write_bytes:")? })
-}
-
-/// The disk usage of the files under a directory, in bytes.
-///
-/// # Errors
-/// When it cannot be read.
-pub fn disk_bytes(folder: &Path) -> io::Result<u64> {
-    let mut sum = 0;
-    for entry in fs::read_dir(folder)? {
-        let entry = entry?;
-        let found = match entry.metadata() {
-            // A running server has just removed it.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            found => found?,
-        };
-        // Blocks of 512 bytes: stat(2).
-        sum += if found.is_dir() { disk_bytes(&entry.path())? } else { std::os::unix::fs::MetadataExt::blocks(&found) * 512 };
-    }
-    Ok(sum)
 }
 
 fn tail(log: &Path) -> io::Result<String> {
@@ -400,7 +359,6 @@ mod tests {
         let scratch = Scratch::new(parent.path()).expect("made");
         let path = scratch.path().to_owned();
         fs::write(path.join("file"), vec![1; 10_000]).expect("written");
-        assert!(disk_bytes(parent.path()).expect("read") >= 10_000);
         drop(scratch);
         assert!(!path.exists());
     }
@@ -410,13 +368,6 @@ mod tests {
         assert_eq!(kibibytes_in("Name:\tx\nVmRSS:\t   12 kB\nThreads:\t1\n", "VmRSS:"), Some(12 << 10));
         assert_eq!(kibibytes_in("Name:\tx\n", "VmRSS:"), None);
         assert!(resident_bytes(std::process::id()).expect("it runs") > 1 << 20);
-    }
-
-    #[test]
-    fn cancelled_writes_are_not_taken_for_written_bytes() {
-        let counters = "rchar: 7\nwchar: 8\ncancelled_write_bytes: 1\nwrite_bytes: 4096\n";
-        assert_eq!(file_traffic_in(counters), Some(FileTraffic { read: 7, written: 4096 }));
-        assert_eq!(file_traffic_in("rchar: 7\n"), None);
     }
 
     #[test]

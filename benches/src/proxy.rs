@@ -21,9 +21,9 @@ mod cases;
 mod crowd;
 mod handshakes;
 mod mixed;
-mod origin;
+pub(crate) mod origin;
 mod passing;
-mod proxies;
+pub(crate) mod proxies;
 pub mod regions;
 mod sites;
 mod slow_clients;
@@ -38,9 +38,9 @@ pub use self::cases::ProxyCase;
 use self::proxies::{AMPLE_CACHE_MIB, Proxies};
 use crate::Failure;
 use crate::debian::{ensure, version};
-use crate::measurements::{Measurements, Unit, check_none_failed};
+use crate::measurements::Measurements;
 use crate::servers::contender::Contender;
-use crate::servers::sample::{Figure, Sample, median, ratio};
+use crate::servers::sample::{self, Figure, Sample, median, ratio};
 use crate::servers::server::Server;
 use crate::servers::targets::{Bound, figure_name};
 use crate::setup::Setup;
@@ -150,17 +150,9 @@ fn record_rate(setup: &Setup, dir: &Path, case: ProxyCase, args: &ProxyArgs, mea
         return Err(proxies.absent.join("\n").into());
     }
     for Measured { server, samples, .. } in measured(case, &proxies, dir, args)? {
-        check_none_failed(&format!("requests to {server} ({})", case.name()), samples.iter().map(|sample| sample.result.failed).sum())?;
-        for (figure, unit) in [(Figure::Cpu, Unit::CpuMicros), (Figure::Rate, Unit::PerSecond)] {
-            measurements.add(case.name(), unit, &product_name(server), samples.iter().map(|sample| sample.figure(figure)));
-        }
+        sample::record(measurements, case.name(), &server.to_string(), &samples)?;
     }
     Ok(())
-}
-
-/// The report has nginx only as a cache, so its name needs no qualifier.
-fn product_name(server: Server) -> String {
-    if server == Server::NginxCache { Server::Nginx.to_string() } else { server.to_string() }
 }
 
 fn cache_mib(case: ProxyCase) -> u64 {

@@ -1,28 +1,32 @@
 //! Servers that speak the Redis protocol, and `redis-benchmark` as their load.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use isochrone_test_origin::free_address;
+use rand::SeedableRng;
+use rand::distr::{Alphanumeric, SampleString};
+use rand::rngs::SmallRng;
 
-use crate::Failure;
-use crate::process::{self, Process, cpu_time};
-use crate::resp::{Connection, Redis, Sync, command};
-use crate::servers::sample::{alternate, medians};
+use crate::flood::{self, Request, Work};
+use crate::process::{self, Process};
+use crate::resp::{Connection, command};
+use crate::servers::process_tree;
+use crate::servers::sample::{LoadResult, Sample};
 use crate::setup::Setup;
 use crate::single::DaemonSpec;
+use crate::{Failure, debian};
 
-pub(crate) const ROUND_TIMEOUT: Duration = Duration::from_secs(1800);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(1800);
 /// `redis-benchmark` replaces this with a random number.
 pub(crate) const RANDOM: &str = "__rand_int__";
 
-/// A daemon or a `redis-server`. It is stopped on drop.
+/// A daemon or a Valkey. It is stopped on drop.
 pub(crate) struct Server {
     pub(crate) process: Process,
     pub(crate) address: SocketAddr,
-    pub(crate) data: PathBuf,
 }
 
 impl Server {
@@ -48,18 +52,12 @@ impl Server {
         if let Some(text) = cluster_file {
             crate::admin::apply_at(spec.admin, text)?;
         }
-        Ok(Self { process, address, data: spec.data })
-    }
-
-    pub(crate) fn redis(dir: &Path, sync: Sync, arguments: &[&str]) -> Result<Self, Failure> {
-        let Redis { process, address, data, .. } = Redis::start_with(dir, sync, arguments)?;
-        Ok(Self { process, address, data })
+        Ok(Self { process, address })
     }
 }
 
 /// One invocation of `redis-benchmark`, with 50 connections.
-pub(crate) struct Load<'a> {
-    pub(crate) server: &'a Server,
+pub(crate) struct Load {
     /// It may start with further options.
     pub(crate) command: String,
     /// The number of values that [`RANDOM`] takes.
@@ -68,61 +66,48 @@ pub(crate) struct Load<'a> {
     pub(crate) requests: u64,
 }
 
-#[derive(Clone, Copy)]
-pub(crate) struct Sample {
-    pub(crate) per_second: f64,
-    /// The server's CPU time per request.
-    pub(crate) cpu_micros: f64,
-}
-
-impl Load<'_> {
+impl Load {
     /// `redis-benchmark` fails at the first error reply.
-    pub(crate) fn run(&self, dir: &Path) -> Result<Sample, Failure> {
+    pub(crate) fn run(&self, address: SocketAddr, dir: &Path) -> Result<LoadResult, Failure> {
+        debian::ensure("redis-tools", || debian::version("redis-benchmark", "--version"))?;
         let mut generator = Command::new("redis-benchmark");
         generator.args(["--csv", "-c", "50", "-h", "127.0.0.1"]);
-        for (flag, number) in [("-p", self.server.address.port().into()), ("-r", self.range), ("-P", self.pipeline), ("-n", self.requests)]
-        {
+        for (flag, number) in [("-p", address.port().into()), ("-r", self.range), ("-P", self.pipeline), ("-n", self.requests)] {
             generator.arg(flag).arg(number.to_string());
         }
-        let cpu_before = cpu_time(self.server.process.pid())?;
         let csv = process::output(generator.args(self.command.split(' ')), &dir.join("generator.log"), ROUND_TIMEOUT)?;
-        let cpu = cpu_time(self.server.process.pid())?.saturating_sub(cpu_before);
-        let per_second = rate_in(&csv).ok_or_else(|| format!("redis-benchmark printed no rate:\n{csv}"))?;
-        Ok(Sample { per_second, cpu_micros: cpu.as_secs_f64() * 1e6 / self.requests as f64 })
+        result_in(&csv, self.requests).ok_or_else(|| format!("redis-benchmark printed no figures:\n{csv}").into())
+    }
+
+    pub(crate) fn measure(&self, server: &Server, dir: &Path) -> Result<Sample, Failure> {
+        let before = process_tree::cpu(server.process.pid())?;
+        let result = self.run(server.address, dir)?;
+        Ok(Sample { result, cpu: process_tree::cpu(server.process.pid())?.saturating_sub(before) })
     }
 }
 
-fn rate_in(csv: &str) -> Option<f64> {
-    csv.lines().next_back()?.split("\",\"").nth(1)?.parse().ok()
+fn result_in(csv: &str, requests: u64) -> Option<LoadResult> {
+    let columns = csv.lines().next_back()?.trim_end_matches('"').split("\",\"").skip(1);
+    let [rate, _mean, _min, p50, _p95, p99, _max] = columns.map(|text| text.parse().ok()).collect::<Option<Vec<f64>>>()?[..] else {
+        return None;
+    };
+    let [p50, p99] = [p50, p99].map(|millis| Duration::from_secs_f64(millis / 1e3));
+    let took = Duration::try_from_secs_f64(requests as f64 / rate).ok()?;
+    Some(LoadResult { succeeded: requests, failed: 0, bytes: 0, took, times: [p50, p99, Duration::ZERO] })
 }
 
-/// The samples of two loads.
-pub(crate) struct Rounds([Vec<Sample>; 2]);
-
-impl Rounds {
-    /// Runs the loads in turn. An additional first round creates the keys, and does not count.
-    pub(crate) fn run(loads: &[Load<'_>; 2], rounds: u32, dir: &Path) -> Result<Self, Failure> {
-        for load in loads {
-            load.run(dir)?;
-        }
-        alternate(rounds, |side, _| loads[side].run(dir)).map(Self)
-    }
-
-    pub(crate) fn rates(&self) -> [Vec<f64>; 2] {
-        self.0.each_ref().map(|samples| samples.iter().map(|sample| sample.per_second).collect())
-    }
-
-    pub(crate) fn cpu_micros(&self) -> [Vec<f64>; 2] {
-        self.0.each_ref().map(|samples| samples.iter().map(|sample| sample.cpu_micros).collect())
-    }
+/// A value that does not compress, and that `redis-benchmark` accepts as an argument.
+pub(crate) fn noise(bytes: u64) -> String {
+    Alphanumeric.sample_string(&mut SmallRng::seed_from_u64(bytes), bytes as usize)
 }
 
-/// The medians of [`Rounds::run`].
-pub(crate) fn compare(loads: &[Load<'_>; 2], rounds: u32, dir: &Path) -> Result<[Sample; 2], Failure> {
-    let rounds = Rounds::run(loads, rounds, dir)?;
-    let rates = medians(rounds.rates());
-    let cpu_micros = medians(rounds.cpu_micros());
-    Ok([0, 1].map(|side| Sample { per_second: rates[side], cpu_micros: cpu_micros[side] }))
+/// Sends a write for each of the first `keys` keys.
+pub(crate) fn fill(address: SocketAddr, request: &Request, keys: u64) -> Result<(), Failure> {
+    let result = flood::run(address, 64, request, Work::Each { keys })?;
+    if result.failed > 0 {
+        return Err(format!("{} of {keys} writes failed: {}", result.failed, result.last_failure.unwrap_or_default()).into());
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -130,9 +115,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rate_is_the_second_column_of_the_last_line() {
+    fn the_figures_are_in_the_last_line() {
         let header = "\"test\",\"rps\",\"avg_latency_ms\"\n";
-        assert_eq!(rate_in(&format!("{header}\"GET key\",\"81300.81\",\"0.3\"\n")), Some(81300.81));
-        assert_eq!(rate_in(header), None);
+        let line = "\"GET key\",\"500.00\",\"0.3\",\"0.1\",\"0.25\",\"0.4\",\"2.000\",\"9.0\"\n";
+        let result = result_in(&format!("{header}{line}"), 1000).expect("figures");
+        assert_eq!((result.took, result.times[1]), (Duration::from_secs(2), Duration::from_millis(2)));
+        assert_eq!(result_in(header, 1000), None);
     }
 }

@@ -1,115 +1,13 @@
-//! The Redis protocol (RESP 2), and a Redis server to compare with. The same client can then drive both stores.
+//! The Redis protocol (RESP 2).
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::{Duration, Instant};
-
-use isochrone_test_origin::free_address;
-
-use crate::Failure;
-use crate::debian;
-use crate::process::Process;
+use std::time::Duration;
 
 /// The reply timeout.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The startup timeout, which includes loading the append-only file.
-const READY_MAX: Duration = Duration::from_secs(60);
 /// The maximum length of a reply line.
 const LINE_BYTES_MAX: usize = 64 << 10;
-
-/// When each write reaches the disk.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sync {
-    /// Before it is acknowledged: `appendfsync always`.
-    Always,
-    /// Once a second: `appendfsync everysec`.
-    EverySecond,
-    /// Never: there is no file.
-    Never,
-}
-
-impl Sync {
-    /// `appendonly` and `appendfsync`.
-    const fn settings(self) -> [&'static str; 2] {
-        match self {
-            Self::Always => ["yes", "always"],
-            Self::EverySecond => ["yes", "everysec"],
-            Self::Never => ["no", "no"],
-        }
-    }
-}
-
-/// A running `redis-server` without snapshots. It has an append-only file, except with [`Sync::Never`]. It is stopped on drop.
-#[derive(Debug)]
-pub struct Redis {
-    /// The server.
-    pub process: Process,
-    /// Its listener.
-    pub address: SocketAddr,
-    /// Its directory.
-    pub data: PathBuf,
-    /// Its name and version, from `--version`.
-    pub version: String,
-}
-
-impl Redis {
-    /// Starts Redis on a free port, in a new subdirectory of `dir`. If Redis is missing, prints a notice and installs the Debian package.
-    ///
-    /// # Errors
-    /// Fails if Redis cannot be installed, or does not respond within a minute.
-    pub fn start(dir: &Path, sync: Sync) -> Result<Self, Failure> {
-        Self::start_with(dir, sync, &[])
-    }
-
-    /// Like [`Redis::start`], with further arguments for `redis-server`.
-    ///
-    /// # Errors
-    /// The same as for [`Redis::start`].
-    pub fn start_with(dir: &Path, sync: Sync, arguments: &[&str]) -> Result<Self, Failure> {
-        let version = debian::ensure("redis-server", installed)?;
-        let data = dir.join("redis");
-        std::fs::create_dir_all(&data)?;
-        let address = free_address();
-        let (port, folder) = (address.port().to_string(), data.display().to_string());
-        let [appends, syncs] = sync.settings();
-        let settings = [
-            ["--bind", "127.0.0.1"],
-            ["--port", &port],
-            ["--dir", &folder],
-            ["--appendonly", appends],
-            ["--appendfsync", syncs],
-            ["--save", ""],
-        ];
-        let mut command = Command::new("redis-server");
-        command.args(settings.as_flattened()).args(arguments);
-        let mut process = Process::start(&mut command, &dir.join("redis.log"))?;
-        if let Some(mut stdout) = process.stdout() {
-            std::thread::spawn(move || io::copy(&mut stdout, &mut io::sink()));
-        }
-        let mut redis = Self { process, address, data, version };
-        redis.wait()?;
-        Ok(redis)
-    }
-
-    fn wait(&mut self) -> Result<(), Failure> {
-        let deadline = Instant::now() + READY_MAX;
-        while Connection::open(self.address).and_then(|mut connection| connection.round_trip(&command(&[b"PING"]))).is_err() {
-            if self.process.has_ended() || Instant::now() > deadline {
-                return Err(format!("redis-server did not start:\n{}", self.process.log_tail_text()).into());
-            }
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        Ok(())
-    }
-}
-
-fn installed() -> Option<String> {
-    let output = Command::new("redis-server").arg("--version").output().ok()?;
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    text.split_whitespace().find_map(|word| word.strip_prefix("v=").map(|version| format!("Redis {version}")))
-}
 
 /// Encodes a command.
 #[must_use]

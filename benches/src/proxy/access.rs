@@ -56,7 +56,7 @@ pub(super) fn measure(setup: &Setup, dir: &Path, args: &ProxyArgs) -> Result<Tab
     for requests in SITES.map(|site| requests(site, &issuer)) {
         warm_up_hits(at, &requests)?;
         let load = Load::Replay(Replay { address, requests, connections: args.connections });
-        contenders.push(Contender { server: Server::Isochrone, at, load, is_pinned: false });
+        contenders.push(Contender { server: Server::Isochrone, at, load });
     }
     let mut rounds: [Vec<Sample>; 3] = Default::default();
     for site in (0..args.rounds as usize * 3).map(|turn| (turn / 3 + turn) % 3) {

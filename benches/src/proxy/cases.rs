@@ -132,11 +132,14 @@ impl ProxyCase {
             let Some(at) = self.listener(proxy) else { continue };
             warm(proxy.plain, self.path())?;
             let load = self.load(at, args, rate);
-            contenders.push(Contender { server: proxy.server, at, load, is_pinned: false });
+            contenders.push(Contender { server: proxy.server, at, load });
+        }
+        if self == Self::Hit {
+            contenders.push(Contender { server: Server::Bare, at: proxies.bare.at, load: self.load(proxies.bare.at, args, rate) });
         }
         if PACED.contains(&self) {
             let load = self.load(proxies.origin.at, args, rate);
-            contenders.push(Contender { server: Server::Origin, at: proxies.origin.at, load, is_pinned: false });
+            contenders.push(Contender { server: Server::Origin, at: proxies.origin.at, load });
         }
         Ok(contenders)
     }
@@ -158,15 +161,7 @@ impl ProxyCase {
             Self::HalfLoad | Self::HalfLoadMiss => {
                 Load::Paced(Paced { address: at.address, path: self.path().to_owned(), connections: LANES, rate })
             }
-            _ => Load::Wrk(Wrk {
-                url,
-                header: None,
-                pipeline_depth: 1,
-                connections: args.connections,
-                is_absent: false,
-                is_new: matches!(self, Self::Miss | Self::FullMiss),
-                processors: None,
-            }),
+            _ => Load::Wrk(Wrk { url, connections: args.connections, is_new: matches!(self, Self::Miss | Self::FullMiss) }),
         }
     }
 }

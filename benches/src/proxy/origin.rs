@@ -28,13 +28,13 @@ pub(super) const LARGE_FILES: [(&str, u64); 2] = [("/song/", 7 << 20), ("/film/"
 /// An nginx origin. It serves files, a private response, and any path under `/new/` (1 KiB), `/small/` (50 bytes), `/page/` (8 KiB) and
 /// [`LARGE_FILES`]. It is stopped on drop.
 #[derive(Debug)]
-pub(super) struct Origin {
-    pub(super) at: Endpoint,
+pub(crate) struct Origin {
+    pub(crate) at: Endpoint,
     _process: Process,
 }
 
 impl Origin {
-    pub(super) fn start(dir: &Path) -> Result<Self, Failure> {
+    pub(crate) fn start(dir: &Path) -> Result<Self, Failure> {
         Self::launch(dir, &FILES, "")
     }
 
@@ -44,7 +44,7 @@ impl Origin {
     }
 
     /// The number of requests so far, including this one.
-    pub(super) fn requests(&self) -> Result<u64, Failure> {
+    pub(crate) fn requests(&self) -> Result<u64, Failure> {
         let mut conn = HttpConnection::connect(self.at.address, Duration::from_secs(30))?;
         let status = String::from_utf8_lossy(conn.round_trip(&http_client::get("/nginx-status"))?.body).into_owned();
         // The third line has the connections accepted, the connections handled, and the requests.

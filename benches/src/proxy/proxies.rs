@@ -9,6 +9,7 @@ use isochrone_test_origin::free_address;
 
 use super::origin::{Origin, user_args};
 use crate::Failure;
+use crate::bare::BareServer;
 use crate::debian::{ensure, program, version};
 use crate::http_client::{self, HttpConnection};
 use crate::process::Process;
@@ -39,6 +40,7 @@ pub(super) struct Proxy {
 pub(super) struct Proxies {
     pub(super) ready: Vec<Proxy>,
     pub(super) origin: Origin,
+    pub(super) bare: BareServer,
     /// The servers that were left out, each with the reason.
     pub(super) absent: Vec<String>,
 }
@@ -49,8 +51,12 @@ impl Proxies {
         crate::servers::certificate(dir)?;
         let origin = Origin::start(dir)?;
         let to = origin.at.address;
-        let mut proxies =
-            Self { ready: vec![start_isochrone(setup, dir, to, cache_mib)?, nginx(dir, to, cache_mib)?], origin, absent: Vec::new() };
+        let mut proxies = Self {
+            ready: vec![start_isochrone(setup, dir, to, cache_mib)?, nginx(dir, to, cache_mib)?],
+            origin,
+            bare: BareServer::start(dir)?,
+            absent: Vec::new(),
+        };
         match varnish(dir, to, cache_mib) {
             Ok(varnish) => proxies.ready.push(varnish),
             Err(failure) => proxies.absent.push(format!("Varnish: {failure}")),
@@ -92,7 +98,7 @@ pub(super) fn start_daemon(setup: &Setup, dir: &Path, settings: &str, cluster_fi
 }
 
 /// Starts nginx in `dir` as a cache in front of `to`. `servers` completes its `http` block, and has to listen at `address`.
-pub(super) fn start_nginx(dir: &Path, to: SocketAddr, servers: &str, address: SocketAddr, cache_mib: u64) -> Result<Process, Failure> {
+pub(crate) fn start_nginx(dir: &Path, to: SocketAddr, servers: &str, address: SocketAddr, cache_mib: u64) -> Result<Process, Failure> {
     ensure("nginx", || version("nginx", "-v"))?;
     fs::create_dir_all(dir)?;
     fs::write(dir.join("nginx.conf"), configuration(servers, to, cache_mib))?;
@@ -108,8 +114,8 @@ fn nginx(dir: &Path, to: SocketAddr, cache_mib: u64) -> Result<Proxy, Failure> {
     Ok(Proxy { server: Server::NginxCache, plain: at(plain), tls: Some(at(tls)), http2: Some(at(http2)), _process: process })
 }
 
-/// A production-style configuration with keep-alive connections to the origin. `proxy_cache_lock` is off, because it would queue requests
-/// for private responses.
+/// A production-style configuration with keep-alive connections to the origin, and open cache files. `proxy_cache_lock` is off, because
+/// it would queue requests for private responses.
 fn configuration(servers: &str, to: SocketAddr, cache_mib: u64) -> String {
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
     format!(
@@ -121,6 +127,8 @@ events {{ worker_connections 8192; }}
 http {{
   access_log off;
   tcp_nopush on;
+  open_file_cache max=4096 inactive=1h;
+  open_file_cache_min_uses 2;
   keepalive_timeout 1h;
   keepalive_requests 1000000000;
   client_body_temp_path body;

@@ -29,7 +29,7 @@ pub(super) fn measure(setup: &Setup, dir: &Path, objects: u64) -> Result<Table, 
     let proxy = start_isochrone(setup, dir, origin.at.address, BUDGET_MIB)?;
     let before = resident_bytes(proxy.plain.pid)?;
     let url = format!("http://{}/small/", proxy.plain.address);
-    let wrk = Wrk { url, header: None, pipeline_depth: 1, connections: CONNECTIONS, is_absent: false, is_new: true, processors: None };
+    let wrk = Wrk { url, connections: CONNECTIONS, is_new: true };
     let (is_over, began) = (AtomicBool::new(false), Instant::now());
     let (filled, pauses, beside, returned) = thread::scope(|scope| {
         let watcher = scope.spawn(|| watch(proxy.plain.address, &is_over));

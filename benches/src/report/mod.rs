@@ -21,7 +21,7 @@ use self::samples::{Samples, SectionSamples};
 use self::sections::SECTIONS;
 use crate::measurements::Measurements;
 use crate::setup::Setup;
-use crate::{Failure, debian};
+use crate::{Failure, debian, deployed, redis, steady, valkey};
 
 const SAMPLES: &str = "benches/samples.json";
 /// Where `--short` and `--only` write, in place of the repository's root.
@@ -30,7 +30,7 @@ const TRIAL_DIR: &str = "target/bench-report";
 const PROGRAMS: [[&str; 3]; 7] = [
     ["nginx", "nginx", "-v"],
     ["varnish", "varnishd", "-V"],
-    ["redis-server", "redis-server", "--version"],
+    ["memcached", "memcached", "-V"],
     ["redis-tools", "redis-benchmark", "--version"],
     ["etcd-server", "etcd", "--version"],
     ["wrk", "wrk", "-v"],
@@ -87,6 +87,10 @@ pub fn run(setup: &Setup, args: &ReportArgs) -> Result<(), Failure> {
             Err(failure) => failures.push(failure.to_string()),
         }
     }
+    match valkey::version() {
+        Ok(version) => drop(samples.programs.insert("valkey-server".to_owned(), version)),
+        Err(failure) => failures.push(failure.to_string()),
+    }
     let run_began = Instant::now();
     for section in &SECTIONS {
         let is_selected = args.only.is_empty() || args.only.iter().any(|name| name == section.name);
@@ -119,6 +123,43 @@ pub fn run(setup: &Setup, args: &ReportArgs) -> Result<(), Failure> {
         write_pages(output, args.short)?;
     }
     Ok(())
+}
+
+/// A benchmark that prints its samples in the report's form.
+#[derive(Debug, Clone, clap::Subcommand)]
+pub enum SampledBenchmark {
+    /// Three regions with tokens and full caches, compared with Valkey, nginx and a bare server.
+    Deployed(deployed::DeployedArgs),
+    /// One daemon's durable writes, large collections and memory per key, compared with Valkey.
+    Redis(redis::RedisArgs),
+    /// What full caches keep, send and cost, compared with Valkey and memcached.
+    Steady(steady::SteadyArgs),
+}
+
+impl SampledBenchmark {
+    /// Measures, and prints a table.
+    ///
+    /// # Errors
+    /// Fails if a server cannot be started, or a request fails.
+    pub fn run(&self, setup: &Setup) -> Result<(), Failure> {
+        let mut measurements = Measurements::default();
+        match self {
+            Self::Deployed(args) => {
+                // The rows of the Redis commands do not name the number of daemons.
+                for daemons in &args.daemons {
+                    let mut measurements = Measurements::default();
+                    deployed::record(setup, &deployed::DeployedArgs { daemons: vec![*daemons], ..args.clone() }, &mut measurements)?;
+                    println!("### Regions of {daemons}\n\n{}", pages::table(&measurements));
+                }
+            }
+            Self::Redis(args) => redis::record(setup, args, &mut measurements)?,
+            Self::Steady(args) => steady::record(setup, args, &mut measurements)?,
+        }
+        if !measurements.0.is_empty() {
+            println!("{}", pages::table(&measurements));
+        }
+        Ok(())
+    }
 }
 
 /// Rewrites the pages from the saved samples.

@@ -15,18 +15,21 @@ const START_MARKER: &str = "<!-- report: ";
 const END_MARKER: &str = "<!-- /report -->";
 
 /// The README's rows: a text, and the section, label and unit of its figure.
-const HEADLINES: [(&str, &str, &str, Unit); 5] = [
+const HEADLINES: [(&str, &str, &str, Unit); 8] = [
     ("CPU per proxy hit of 1 KiB", "proxy", "1 KiB hit", Unit::CpuMicros),
     ("CPU per uncacheable response", "proxy", "uncacheable", Unit::CpuMicros),
-    ("`SET`s of 1 KB per second, into a full cache on disk", "redis", "SET", Unit::PerSecond),
-    ("pipelined `INCR`s per second", "redis", "INCR, pipelined", Unit::PerSecond),
+    ("CPU per HTTP read with a token", "reads", "read, regions of 1", Unit::CpuMicros),
+    ("CPU per `SET` of 1 KB, replicated to three regions", "redis", "SET", Unit::CpuMicros),
+    ("CPU per `GET`", "redis", "GET", Unit::CpuMicros),
+    ("CPU per `GET`, with two daemons in each region", "redis-neighbours", "GET", Unit::CpuMicros),
+    ("durable `SET`s per second", "durable", "SET of random keys", Unit::PerSecond),
     ("strong writes of new keys per second", "strong-rates", "writes of new keys", Unit::PerSecond),
 ];
 
 /// The sections that have a plot, with the unit of its figures and its title.
 const PLOTS: [(&str, Unit, &str); 3] = [
     ("proxy", Unit::CpuMicros, "Microseconds of CPU per proxied request: less is better"),
-    ("redis", Unit::PerSecond, "Redis commands per second on a full cache: more is better"),
+    ("redis", Unit::CpuMicros, "Microseconds of CPU per Redis command in three regions: less is better"),
     ("strong-rates", Unit::PerSecond, "Strong operations per second: more is better"),
 ];
 

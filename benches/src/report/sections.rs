@@ -4,7 +4,7 @@ use clap::Parser;
 
 use crate::measurements::Measurements;
 use crate::setup::Setup;
-use crate::{Failure, idle, proxy, read, redis, steady, strong, transfers, visible, wan};
+use crate::{Failure, deployed, idle, proxy, redis, steady, strong, transfers, visible, wan};
 
 /// One table of the report.
 #[derive(Debug)]
@@ -22,16 +22,19 @@ const fn section(name: &'static str, rounds: u32, options: &'static str, short_o
 }
 
 /// Together they have to fit in about 25 minutes on two cores.
-pub(super) const SECTIONS: [Section; 16] = [
+pub(super) const SECTIONS: [Section; 19] = [
     section("proxy", 5, "proxy --only hit,private,miss,full-miss --seconds 1", ""),
     // Each round opens its connections again. In a short one, that would dominate nginx's figures.
     section("tls", 3, "proxy --only tls,http2-tls --seconds 5", "--seconds 1"),
     section("sites", 5, "proxy --only sites --scenario bare,combined --scale single --seconds 1", "--urls 100"),
     section("hit-ratio", 3, "proxy --only mixed", ""),
     section("purges", 3, "purge --rate 1000 --seconds 4", "--seconds 1"),
-    section("reads", 5, "read --seconds 2 --unpaced 16 --unpaced-seconds 1", "--seconds 1"),
-    section("redis", 3, "steady --only rate --budget-mib 128", "--budget-mib 16"),
-    section("durable", 3, "redis --only durable --requests 200000", "--requests 10000"),
+    section("reads", 5, "deployed http", "--seconds 1 --budget-mib 32"),
+    section("redis", 3, "deployed redis --daemons 1", "--requests 10000 --budget-mib 32"),
+    section("redis-neighbours", 3, "deployed redis --daemons 2", "--requests 10000 --budget-mib 32"),
+    section("durable", 5, "redis --only durable --requests 50000", "--requests 2000"),
+    section("mixed-sizes", 3, "steady --only mixed-sizes --budget-mib 128", "--budget-mib 16"),
+    section("beyond-memory", 3, "steady --only beyond-memory --budget-mib 128", "--budget-mib 64 --seconds 1"),
     section("memory", 3, "redis --only memory --keys 500000", "--keys 20000"),
     section("tags", 3, "steady --only tag --budget-mib 64", ""),
     section("restarts", 3, "steady --only restart --keys 1000000", "--keys 10000"),
@@ -47,7 +50,7 @@ pub(super) const SECTIONS: [Section; 16] = [
 enum Workload {
     Proxy(proxy::ProxyArgs),
     Purge(proxy::regions::RegionsArgs),
-    Read(read::ReadArgs),
+    Deployed(deployed::DeployedArgs),
     Redis(redis::RedisArgs),
     Steady(steady::SteadyArgs),
     Visible(visible::VisibleArgs),
@@ -80,7 +83,7 @@ impl Section {
                 proxy::record(setup, &args, measurements)?;
             }
             Workload::Purge(args) => proxy::regions::record(setup, args, rounds, measurements)?,
-            Workload::Read(args) => read::record(setup, &args, rounds, measurements)?,
+            Workload::Deployed(args) => deployed::record(setup, &deployed::DeployedArgs { rounds, ..args }, measurements)?,
             Workload::Redis(args) => redis::record(setup, &redis::RedisArgs { rounds, ..args }, measurements)?,
             Workload::Steady(args) => steady::record(setup, &steady::SteadyArgs { rounds, ..args }, measurements)?,
             Workload::Visible(args) => visible::record(setup, args, rounds, measurements)?,

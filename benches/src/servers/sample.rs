@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::Failure;
 use crate::flood::FloodResult;
+use crate::measurements::{Measurements, Unit, check_none_failed};
 
 /// The results that a load generator reports.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -36,8 +37,8 @@ pub(crate) enum Figure {
     Rate,
     /// Bytes per second.
     Bytes,
-    /// The p99.9 latency in seconds.
-    Slowest,
+    /// The p99 latency in milliseconds.
+    P99,
 }
 
 /// One timed run against one server.
@@ -55,21 +56,32 @@ impl Sample {
             Figure::Cpu => self.cpu.as_secs_f64() * 1e6 / self.result.succeeded.max(1) as f64,
             Figure::Rate => self.result.succeeded as f64 / seconds,
             Figure::Bytes => self.result.bytes as f64 / seconds,
-            Figure::Slowest => self.result.times[2].as_secs_f64(),
+            Figure::P99 => self.result.times[1].as_secs_f64() * 1e3,
         }
     }
 }
 
-/// Measures sides 0 and 1 once in each round, and returns the results of each. They take turns to go first.
-pub(crate) fn alternate<T>(rounds: u32, mut measure: impl FnMut(usize, u32) -> Result<T, Failure>) -> Result<[Vec<T>; 2], Failure> {
-    let mut results = [Vec::new(), Vec::new()];
+/// Measures each side once in each round, and returns the results of each. They take turns to go first.
+pub(crate) fn alternate<T, const SIDES: usize>(
+    rounds: u32,
+    mut measure: impl FnMut(usize, u32) -> Result<T, Failure>,
+) -> Result<[Vec<T>; SIDES], Failure> {
+    let mut results = [const { Vec::new() }; SIDES];
     for round in 0..rounds {
-        let first = round as usize % 2;
-        for side in [first, 1 - first] {
+        for side in (0..SIDES).map(|turn| (round as usize + turn) % SIDES) {
             results[side].push(measure(side, round)?);
         }
     }
     Ok(results)
+}
+
+/// Records one server's rate, p99 and CPU time.
+pub(crate) fn record(measurements: &mut Measurements, label: &str, server: &str, samples: &[Sample]) -> Result<(), Failure> {
+    check_none_failed(&format!("requests to {server} ({label})"), samples.iter().map(|sample| sample.result.failed).sum())?;
+    for (figure, unit) in [(Figure::Rate, Unit::PerSecond), (Figure::P99, Unit::P99Millis), (Figure::Cpu, Unit::CpuMicros)] {
+        measurements.add(label, unit, server, samples.iter().map(|sample| sample.figure(figure)));
+    }
+    Ok(())
 }
 
 /// The median of each side, or zero if it has no values.

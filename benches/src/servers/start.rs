@@ -7,7 +7,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::Failure;
-use crate::process::Process;
+use crate::debian::{ensure, program, version};
+use crate::process::{Process, output};
 
 const READY_MAX: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(20);
@@ -30,6 +31,16 @@ pub(crate) fn started(command: &mut Command, log: &Path, address: SocketAddr) ->
         std::thread::sleep(POLL);
     }
     Ok(process)
+}
+
+/// Creates the certificate for TLS listeners. It has a P-256 key, as most sites do.
+pub(crate) fn certificate(dir: &Path) -> Result<(), Failure> {
+    ensure("openssl", || version("openssl", "version"))?;
+    let mut command = program("openssl");
+    command.args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "30"]);
+    command.args(["-subj", "/CN=bench", "-addext", "subjectAltName=IP:127.0.0.1"]);
+    command.arg("-keyout").arg(dir.join("bench.key")).arg("-out").arg(dir.join("bench.crt"));
+    output(&mut command, &dir.join("openssl.log"), READY_MAX).map(|_| ())
 }
 
 #[cfg(test)]

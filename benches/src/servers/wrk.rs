@@ -1,6 +1,5 @@
-//! `wrk` as a load generator for HTTP/1.1, with or without pipelining.
+//! `wrk` as a load generator for HTTP/1.1.
 
-use std::fmt::Write;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -37,50 +36,19 @@ function request() count = count + 1; return wrk.format("GET", prefix .. count) 
 #[derive(Debug, Clone)]
 pub(crate) struct Wrk {
     pub(crate) url: String,
-    /// An extra request header.
-    pub(crate) header: Option<String>,
-    /// The pipeline depth.
-    pub(crate) pipeline_depth: u32,
     pub(crate) connections: u32,
-    /// Whether responses with status 400 and above count as the successes.
-    pub(crate) is_absent: bool,
     /// Whether each request is for a new path under the URL.
     pub(crate) is_new: bool,
-    /// The CPUs to run on, in the format of `taskset -c`. `None` means all.
-    pub(crate) processors: Option<String>,
 }
 
 impl Wrk {
     /// Sends requests at full speed. Writes its script to `dir`.
     pub(crate) fn run(&self, dir: &Path, took: Duration) -> Result<LoadResult, Failure> {
         let threads = std::thread::available_parallelism().map_or(1, usize::from).min(self.connections as usize);
-        let mut command = self.command();
+        let mut command = Command::new("wrk");
         command.args([format!("-t{threads}"), format!("-c{}", self.connections), format!("-d{}s", took.as_secs().max(1))]);
-        command.args(self.header.iter().flat_map(|header| ["-H", header])).arg(&self.url);
-        let result = run(&mut command, dir, &self.script(), self.is_absent)?;
-        // wrk corrects latencies for coordinated omission, and mistakes pipelined requests for delayed ones. Their latencies are
-        // meaningless.
-        let times = if self.pipeline_depth > 1 { Default::default() } else { result.times };
-        Ok(LoadResult { times, ..result })
-    }
-
-    fn command(&self) -> Command {
-        let Some(processors) = &self.processors else { return Command::new("wrk") };
-        let mut command = Command::new("taskset");
-        command.args(["--cpu-list", processors, "wrk"]);
-        command
-    }
-
-    fn script(&self) -> String {
-        let mut script = REPORT.to_owned();
-        if self.is_new {
-            script.push_str(NEW);
-        }
-        if self.pipeline_depth > 1 {
-            let batch = "init = function() batch = string.rep(wrk.format(),";
-            let _ = writeln!(script, "{batch} {}) end\nrequest = function() return batch end", self.pipeline_depth);
-        }
-        script
+        let script = if self.is_new { format!("{REPORT}{NEW}") } else { REPORT.to_owned() };
+        run(command.arg(&self.url), dir, &script)
     }
 }
 
@@ -102,29 +70,22 @@ impl Replay {
         let script = format!("{REPORT}local all, at = {{\n{list}}}, 0\nfunction request() at = at % #all + 1; return all[at] end\n");
         let mut command = Command::new("wrk");
         command.args([format!("-t{threads}"), format!("-c{}", self.connections), format!("-d{}s", took.as_secs().max(1))]);
-        run(command.args(["--timeout", "30s", &format!("http://{}/", self.address)]), dir, &script, false)
+        run(command.args(["--timeout", "30s", &format!("http://{}/", self.address)]), dir, &script)
     }
 }
 
-/// Uploads a file of `bytes` bytes, repeatedly for one second. It uses wrk because the other clients here do not speak TLS.
-pub(crate) fn write(url: &str, bytes: usize, dir: &Path) -> Result<(), Failure> {
-    let script = format!("{REPORT}wrk.method = 'PUT'\nwrk.body = string.rep('f', {bytes})\n");
-    let result = run(Command::new("wrk").args(["-t1", "-c1", "-d1s", url]), dir, &script, false)?;
-    if result.succeeded > 0 { Ok(()) } else { Err("a file cannot be written over TLS".into()) }
-}
-
-fn run(command: &mut Command, dir: &Path, script: &str, is_absent: bool) -> Result<LoadResult, Failure> {
+fn run(command: &mut Command, dir: &Path, script: &str) -> Result<LoadResult, Failure> {
     let file = dir.join("wrk.lua");
     fs::write(&file, script)?;
     let text = output(command.arg("-s").arg(file), &dir.join("wrk.log"), TIME_MAX)?;
-    parse_output(&text, is_absent).ok_or_else(|| format!("wrk printed no figures:\n{text}").into())
+    parse_output(&text).ok_or_else(|| format!("wrk printed no figures:\n{text}").into())
 }
 
-fn parse_output(text: &str, is_absent: bool) -> Option<LoadResult> {
+fn parse_output(text: &str) -> Option<LoadResult> {
     let line = text.lines().find_map(|line| line.strip_prefix(MARK))?;
     let figures = line.split_whitespace().map(|word| word.parse().ok()).collect::<Option<Vec<u64>>>()?;
     let [count, refused, broken, bytes, took, times @ ..] = figures.as_slice() else { return None };
-    let succeeded = if is_absent { *refused } else { count.saturating_sub(*refused) };
+    let succeeded = count.saturating_sub(*refused);
     Some(LoadResult {
         succeeded,
         failed: count.saturating_sub(succeeded) + broken,
@@ -143,25 +104,11 @@ mod tests {
 
     #[test]
     fn figures_are_read_from_the_line_of_the_script() {
-        let result = parse_output(TEXT, false).expect("figures");
+        let result = parse_output(TEXT).expect("figures");
         assert_eq!((result.succeeded, result.failed, result.bytes), (99_990, 12, 12_800_000));
         assert_eq!(result.took, Duration::from_millis(1010));
         assert_eq!(result.times, [600, 2100, 5300].map(Duration::from_micros));
-        assert_eq!(parse_output("answered: 1 2 3\n", false), None);
-        assert_eq!(parse_output("unable to connect\n", false), None);
-    }
-
-    #[test]
-    fn when_a_miss_is_expected_only_error_statuses_succeed() {
-        let result = parse_output(TEXT, true).expect("figures");
-        assert_eq!((result.succeeded, result.failed), (10, 99_992));
-    }
-
-    #[test]
-    fn a_pipelined_batch_is_built_once() {
-        let wrk =
-            Wrk { url: String::new(), header: None, pipeline_depth: 16, connections: 1, is_absent: false, is_new: false, processors: None };
-        assert!(wrk.script().contains("string.rep(wrk.format(), 16)"));
-        assert!(!Wrk { pipeline_depth: 1, ..wrk }.script().contains("request ="));
+        assert_eq!(parse_output("answered: 1 2 3\n"), None);
+        assert_eq!(parse_output("unable to connect\n"), None);
     }
 }

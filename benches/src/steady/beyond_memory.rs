@@ -1,20 +1,24 @@
-//! Reads of ten times more data than memory, beside memcached with extstore. Redis cannot serve that.
+//! Reads of ten times more data than memory, beside memcached with extstore. Valkey cannot serve that.
 //!
 //! Each server has half of `--budget-mib` as memory, and twice the size of the data on disk. Every key is written three times, and then
-//! read by a Zipf distribution over 50 connections. The kernel's page cache is not limited, so neither waits for the device on a machine
-//! with spare memory.
+//! read by a Zipf distribution over 50 connections. Meanwhile the server's files are dropped from the page cache again and again, and one
+//! more client reads the most popular key every millisecond.
 
+use std::fs::{self, File};
+use std::net::SocketAddr;
 use std::path::Path;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use isochrone_test_origin::free_address;
+use rustix::fs::{Advice, fadvise};
 
-use super::report::{Report, Target};
-use super::{MIB, SteadyArgs, TURNOVERS, isochrone_cache, noise};
-use crate::flood::{self, Request, Work};
-use crate::memory::load;
+use super::{MIB, SteadyArgs, TURNOVERS, isochrone_cache};
+use crate::flood::{self, FloodResult, Request, Work};
+use crate::measurements::{ISOCHRONE, Measurements, Unit};
 use crate::process::{Process, resident_bytes};
-use crate::servers::sample::median;
+use crate::redis_load::{fill, noise};
+use crate::servers::sample::alternate;
 use crate::servers::started;
 use crate::setup::Setup;
 use crate::zipf::Zipf;
@@ -27,46 +31,81 @@ const CONNECTIONS: u32 = 50;
 /// extstore needs a page for each of its buckets, and some for compaction.
 const PAGES: u64 = 40;
 const WRITE_BUFFER_MIB: u64 = 4;
+const DROP_INTERVAL: Duration = Duration::from_millis(50);
+const PROBES_PER_SECOND: u32 = 1000;
 
-pub(super) fn measure(setup: &Setup, args: &SteadyArgs, report: &mut Report) -> Result<(), Failure> {
-    let version = debian::ensure("memcached", || debian::version("memcached", "-V"))?;
-    let scratch = setup.scratch()?;
+pub(super) fn record(setup: &Setup, args: &SteadyArgs, measurements: &mut Measurements) -> Result<(), Failure> {
+    debian::ensure("memcached", || debian::version("memcached", "-V"))?;
+    let scratches = [setup.scratch()?, setup.scratch()?];
     let memory = args.budget_mib * MIB / 2;
     let keys = DATA_PER_MEMORY * memory / VALUE_BYTES;
     let disk = 2 * DATA_PER_MEMORY * memory;
-    let daemon = isochrone_cache(setup, scratch.path(), disk, memory)?;
-    let (process, address) = start_memcached(scratch.path(), memory, disk)?;
+    let daemon = isochrone_cache(setup, scratches[0].path(), disk, memory)?;
+    let (process, address) = start_memcached(scratches[1].path(), memory, disk)?;
     let key = Request::with_placeholder("key:");
     let value = noise(VALUE_BYTES);
     for _ in 0..TURNOVERS {
-        load(daemon.address, &daemon.process, &Request::set("key:", value.as_bytes()), keys)?;
+        fill(daemon.address, &Request::set("key:", value.as_bytes()), keys)?;
         // memcached evicts what it cannot flush in time, so it gets one write at a time.
         flood::run(address, 1, &Request::memcached(&memcached::set(&key, value.as_bytes())), Work::Each { keys })?;
     }
+    rustix::fs::sync();
     let reads = [(daemon.address, Request::resp(&[b"GET", key.as_bytes()])), (address, Request::memcached(&memcached::get(&key)))];
+    let pids = [daemon.process.pid(), process.pid()];
     let popular = Zipf::new(keys, SKEW);
-    let mut rates = [Vec::new(), Vec::new()];
-    let mut hits = [Vec::new(), Vec::new()];
-    for _ in 0..=args.rounds {
-        for (side, (address, request)) in reads.iter().enumerate() {
-            let work = Work::Popular { keys: popular, end: Instant::now() + Duration::from_secs(args.seconds) };
-            let result = flood::run(*address, CONNECTIONS, request, work)?;
-            let found = result.times.count().saturating_sub(result.failed) as f64;
-            rates[side].push(found / result.took.as_secs_f64());
-            hits[side].push(100.0 * found / result.times.count() as f64);
+    let round = |side: usize, _| {
+        let (address, request) = &reads[side];
+        let results = read_cold(*address, request, popular, scratches[side].path(), Duration::from_secs(args.seconds))?;
+        Ok((results, resident_bytes(pids[side])?))
+    };
+    // The first round warms the memory.
+    let samples: [_; 2] = alternate(1 + args.rounds, round)?;
+    for (server, samples) in [ISOCHRONE, "memcached"].into_iter().zip(samples) {
+        for ([all, probes], resident) in samples.into_iter().skip(1) {
+            let hits = all.times.count().saturating_sub(all.failed) as f64;
+            let p99_ms = |result: &FloodResult| [result.times.quantile(0.99).as_secs_f64() * 1e3];
+            measurements.add("hits", Unit::PerSecond, server, [hits / all.took.as_secs_f64()]);
+            measurements.add("all reads", Unit::P99Millis, server, p99_ms(&all));
+            measurements.add("hits in memory", Unit::P99Millis, server, p99_ms(&probes));
+            measurements.add("hit ratio", Unit::Percent, server, [100.0 * hits / all.times.count() as f64]);
+            measurements.add("resident memory", Unit::Mebibytes, server, [resident as f64 / MIB as f64]);
         }
     }
-    // The first round warms the memory.
-    let medians = |rounds: [Vec<f64>; 2]| rounds.map(|figures| median(figures.into_iter().skip(1)).unwrap_or_default());
-    let label = format!("hits per second on {} MiB with {} MiB of memory, beside memcached {version}", disk / 2 / MIB, memory / MIB);
-    report.add(label, medians(rates), Target::None);
-    report.add("their share of the reads, in percent", medians(hits), Target::None);
-    let resident = [resident_bytes(daemon.process.pid())?, resident_bytes(process.pid())?];
-    report.add("resident memory then, in MiB", resident.map(|bytes| bytes as f64 / MIB as f64), Target::None);
     Ok(())
 }
 
-fn start_memcached(dir: &Path, memory_bytes: u64, disk_bytes: u64) -> Result<(Process, std::net::SocketAddr), Failure> {
+/// The results of all keys' reads, and of the most popular key's.
+fn read_cold(address: SocketAddr, request: &Request, keys: Zipf, files: &Path, time: Duration) -> Result<[FloodResult; 2], Failure> {
+    let start = Instant::now();
+    let end = start + time;
+    thread::scope(|scope| {
+        let all = scope.spawn(|| flood::run(address, CONNECTIONS, request, Work::Popular { keys, end }));
+        let probes = scope.spawn(|| probe(address, request, end));
+        while Instant::now() < end {
+            drop_from_page_cache(files);
+            thread::sleep(DROP_INTERVAL);
+        }
+        Ok([all.join().map_err(|_| "a client panicked")??, probes.join().map_err(|_| "a client panicked")??])
+    })
+}
+
+/// Reads key 0 at a fixed rate.
+fn probe(address: SocketAddr, request: &Request, end: Instant) -> Result<FloodResult, Failure> {
+    flood::run(address, 1, request, Work::Paced { from: 0, keys: 1, rate: PROBES_PER_SECOND, start: Instant::now(), end })
+}
+
+/// Skips the files that disappear meanwhile.
+fn drop_from_page_cache(dir: &Path) {
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        match entry.file_type() {
+            Ok(kind) if kind.is_dir() => drop_from_page_cache(&entry.path()),
+            Ok(kind) if kind.is_file() => drop(File::open(entry.path()).map(|file| fadvise(file, 0, None, Advice::DontNeed))),
+            _ => {}
+        }
+    }
+}
+
+fn start_memcached(dir: &Path, memory_bytes: u64, disk_bytes: u64) -> Result<(Process, SocketAddr), Failure> {
     let address = free_address();
     let page_mib = (disk_bytes / PAGES / MIB).next_multiple_of(WRITE_BUFFER_MIB);
     let sizes = format!("ext_page_size={page_mib},ext_wbuf_size={WRITE_BUFFER_MIB},ext_path=extstore:{}M", PAGES * page_mib);

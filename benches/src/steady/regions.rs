@@ -1,6 +1,6 @@
 //! Full caches in the three regions of `isochrone dev`, which evict together.
 //!
-//! For the hit ratios, the regions take turns to read keys from a Zipf distribution, and to write those that they miss. One Redis gets the
+//! For the hit ratios, the regions take turns to read keys from a Zipf distribution, and to write those that they miss. One Valkey gets the
 //! same requests, and one daemon's budget beyond what it needs when empty. Each round lasts for one turnover.
 
 use std::thread::sleep;
@@ -10,17 +10,17 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use redis::Cmd;
 
-use super::client::{Client, Database};
 use super::report::{Report, Target};
 use super::traffic::sent_by_daemons;
-use super::{MIB, SteadyArgs, TURNOVERS, cache_with, redis_cache};
+use super::{MIB, SteadyArgs, TURNOVERS, cache_with, valkey_cache};
 use crate::Failure;
 use crate::admin::{apply, await_drained, cut_off};
 use crate::cluster::Cluster;
-use crate::process::{cpu_time, send};
-use crate::resp::Sync;
+use crate::process::send;
+use crate::redis_client::{Client, Database};
 use crate::servers::sample::median;
 use crate::setup::Setup;
+use crate::valkey::Sync;
 use crate::zipf::Zipf;
 
 const REGIONS: usize = 3;
@@ -117,12 +117,6 @@ impl Regions {
         Ok(())
     }
 
-    fn cpu_when_drained(&self) -> Result<Duration, Failure> {
-        await_drained(&self.cluster, CATCH_UP_TIMEOUT)?;
-
-        self.cluster.regions.iter().map(|region| cpu_time(region.pid)).sum()
-    }
-
     /// Ends a daemon, and waits until `dev` has started it again.
     fn restart(&mut self, region: usize, signal: &str) -> Result<(), Failure> {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
@@ -151,7 +145,7 @@ pub(super) fn hit_ratios(setup: &Setup, args: &SteadyArgs, report: &mut Report) 
     ] {
         let mut regions = Regions::start(setup, args, setting)?;
         let scratch = setup.scratch()?;
-        let server = redis_cache(scratch.path(), Sync::Never, 0)?;
+        let server = valkey_cache(scratch.path(), Sync::Never, 0)?;
         let mut redis = Client::open(server.address, Database::Cache)?;
         let memory = redis.info("used_memory")? + budget;
         redis.query::<()>(redis::cmd("CONFIG").arg("SET").arg("maxmemory").arg(memory))?;
@@ -201,36 +195,6 @@ pub(super) fn eviction_traffic(setup: &Setup, args: &SteadyArgs, report: &mut Re
     regions.write(TURNOVERS * turnover, |_, keys| keys)?;
     let percent = 100.0 * (median_of(args, || sent_for(&mut regions, |_, keys| keys))? / for_writes - 1.0);
     report.add("bytes between regions for evictions and uses, in percent of the writes'", [percent, 0.0], Target::AtMost(5.0));
-    Ok(())
-}
-
-/// The builds take turns with each batch, because a shared machine's speed changes by more than they differ.
-pub(super) fn set_cpu(setup: &Setup, args: &SteadyArgs, report: &mut Report) -> Result<(), Failure> {
-    let mut builds = vec![Regions::start(setup, args, "")?];
-    if args.earlier_binary.is_some() {
-        builds.push(Regions::start(&Setup::new(args.earlier_binary.clone(), setup.dir.clone())?, args, "")?);
-    }
-    let batches = builds[0].turnover / BATCH;
-    let mut before = [Duration::ZERO; 2];
-    let mut rounds = Vec::new();
-    for _ in 0..TURNOVERS + u64::from(args.rounds) {
-        let began = Instant::now();
-        for batch in 0..batches {
-            pace(began, batch * BATCH * VALUE_BYTES);
-            for build in &mut builds {
-                build.write_batch()?;
-            }
-        }
-        let mut micros = [0.0; 2];
-        for (side, build) in builds.iter().enumerate() {
-            let after = build.cpu_when_drained()?;
-            micros[side] = (after - std::mem::replace(&mut before[side], after)).as_secs_f64() * 1e6 / (batches * BATCH) as f64;
-        }
-        rounds.push(micros);
-    }
-    let micros = medians_when_full(&rounds);
-    let target = if builds.len() > 1 { Target::AtMost(1.1 * micros[1]) } else { Target::None };
-    report.add("CPU time of three daemons for a pipelined SET, in us, beside the earlier build", micros, target);
     Ok(())
 }
 

@@ -15,8 +15,8 @@ pub(super) struct Report {
 }
 
 impl Report {
-    pub(super) fn new(redis_version: &str) -> Self {
-        let title = format!("In steady state, beside Redis {redis_version} unless a row names another server");
+    pub(super) fn new(valkey_version: &str) -> Self {
+        let title = format!("In steady state, beside Valkey {valkey_version}");
         Self { table: Table::new(title, &["what", "Isochrone", "other", "ratio", "target", "met"]) }
     }
 

@@ -1,5 +1,5 @@
 //! The longest time that a Redis client gets no value while a server with many keys restarts. The daemon hands over to its next process.
-//! Redis is stopped, and started from its append-only file.
+//! Valkey is stopped, and started from its append-only file, which it has just rewritten.
 
 use std::net::SocketAddr;
 use std::thread;
@@ -7,23 +7,18 @@ use std::time::{Duration, Instant};
 
 use isochrone_test_origin::free_address;
 
-use super::client::{Client, Database};
-use super::report::{Report, Target};
-use super::{SteadyArgs, TURNOVERS, noise};
+use super::{SteadyArgs, TURNOVERS};
 use crate::Failure;
-use crate::resp::{Redis, Sync};
-use crate::servers::sample::{alternate, medians};
+use crate::fleet::until;
+use crate::redis_client::{Client, Database};
+use crate::redis_load::noise;
+use crate::servers::sample::alternate;
 use crate::setup::Setup;
 use crate::single::DaemonSpec;
+use crate::valkey::{self, Sync};
 
 const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-
-pub(super) fn measure(setup: &Setup, args: &SteadyArgs, report: &mut Report) -> Result<(), Failure> {
-    let pauses = medians(pauses(setup, args)?);
-    report.add(format!("pause in a restart with {} keys, in s", args.keys), pauses, Target::AtMost(1.0));
-    Ok(())
-}
 
 fn fill(address: SocketAddr, keys: u64) -> Result<(), Failure> {
     let mut client = Client::open(address, Database::Cache)?;
@@ -34,7 +29,15 @@ fn fill(address: SocketAddr, keys: u64) -> Result<(), Failure> {
     client.query(redis::cmd("SET").arg("probe").arg(1))
 }
 
-/// The daemon's pauses and Redis', in seconds.
+fn rewrite_log(address: SocketAddr) -> Result<(), Failure> {
+    let mut client = Client::open(address, Database::Cache)?;
+    let await_rewrite = |client: &mut Client| until("the log is rewritten", || Ok(client.info("aof_rewrite_in_progress")? == 0));
+    await_rewrite(&mut client)?;
+    client.query::<()>(&redis::cmd("BGREWRITEAOF"))?;
+    await_rewrite(&mut client).map(drop)
+}
+
+/// The daemon's pauses and Valkey's, in seconds.
 pub(super) fn pauses(setup: &Setup, args: &SteadyArgs) -> Result<[Vec<f64>; 2], Failure> {
     let scratch = setup.scratch()?;
     let dir = scratch.path();
@@ -42,8 +45,9 @@ pub(super) fn pauses(setup: &Setup, args: &SteadyArgs) -> Result<[Vec<f64>; 2], 
     let spec = DaemonSpec::with(setup, dir, &format!("\n[redis]\nlisten = \"{address}\"\n"))?;
     let mut daemon = spec.take_over()?.daemon;
     fill(address, args.keys)?;
-    let mut redis = Redis::start(dir, Sync::EverySecond)?;
-    fill(redis.address, args.keys)?;
+    let mut peer = valkey::start(dir, Sync::EverySecond, &[])?;
+    fill(peer.address, args.keys)?;
+    rewrite_log(peer.address)?;
     alternate(args.rounds, |side, _| match side {
         0 => longest_pause(address, || {
             let next = spec.take_over()?.daemon;
@@ -53,9 +57,9 @@ pub(super) fn pauses(setup: &Setup, args: &SteadyArgs) -> Result<[Vec<f64>; 2], 
         }),
         _ => {
             let began = Instant::now();
-            redis.process.stop();
+            peer.process.stop();
             // It returns once the keys are loaded.
-            redis = Redis::start(dir, Sync::EverySecond)?;
+            peer = valkey::start(dir, Sync::EverySecond, &[])?;
             Ok(began.elapsed().as_secs_f64())
         }
     })

@@ -1,25 +1,23 @@
-//! What fills of 20 KB send between three regions, beside what Redis sends to two replicas.
+//! What fills of 20 KB send between three regions, beside what Valkey sends to two replicas.
 //!
 //! Each key is filled in one region, and every tenth is then read in the other two, which fill it with a value of their own after a
-//! miss. Redis gets one write for each key. The daemons' figure is that of UDP datagrams, with acknowledgements and gossip. Redis' is that
+//! miss. Valkey gets one write for each key. The daemons' figure is that of UDP datagrams, with acknowledgements and gossip. Valkey's is that
 //! of its replication streams.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use redis::Cmd;
 
 use super::cache_with;
-use super::client::{Client, Database};
 use super::report::{Report, Target};
 use crate::Failure;
 use crate::admin::{apply, await_drained, sent_bytes};
 use crate::cluster::Cluster;
-use crate::process::Scratch;
-use crate::redis_load::Server;
-use crate::resp::Sync;
+use crate::redis_client::{Client, Database};
 use crate::setup::Setup;
+use crate::valkey::{ReplicatedValkey, Sync};
 
 const KEYS: u64 = 3000;
 const VALUE_BYTES: usize = 20_000;
@@ -29,34 +27,10 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Long enough for the fetches that follow replication.
 const FETCH_PAUSE: Duration = Duration::from_secs(2);
 
-/// A primary with two replicas.
-pub(super) struct ReplicatedRedis {
-    pub(super) client: Client,
-    _servers: [Server; 3],
-    _scratches: [Scratch; 3],
-}
-
-impl ReplicatedRedis {
-    pub(super) fn start(setup: &Setup) -> Result<Self, Failure> {
-        let scratches = [setup.scratch()?, setup.scratch()?, setup.scratch()?];
-        let primary = Server::redis(scratches[0].path(), Sync::Never, &["--repl-diskless-sync-delay", "0"])?;
-        let port = primary.address.port().to_string();
-        let replica = |index: usize| Server::redis(scratches[index].path(), Sync::Never, &["--replicaof", "127.0.0.1", &port]);
-        let client = Client::open(primary.address, Database::Cache)?;
-        let servers = [replica(1)?, replica(2)?, primary];
-        Ok(Self { client, _servers: servers, _scratches: scratches })
-    }
-}
-
 /// Waits for the replicas, and returns the bytes that they were sent so far.
-pub(super) fn sent_to_replicas(primary: &mut Client) -> Result<u64, Failure> {
-    let deadline = Instant::now() + REPLICATION_TIMEOUT;
-    while primary.query::<u64>(redis::cmd("WAIT").arg(2).arg(1000))? < 2 {
-        if Instant::now() > deadline {
-            return Err("Redis' replicas have not caught up".into());
-        }
-    }
-    primary.info("total_net_repl_output_bytes")
+fn sent_to_replicas(valkey: &mut ReplicatedValkey) -> Result<u64, Failure> {
+    valkey.await_replicas()?;
+    valkey.client.info("total_net_repl_output_bytes")
 }
 
 /// The same for the daemons.
@@ -106,10 +80,11 @@ fn sent_by_fills(setup: &Setup, setting: &str, value: Generator) -> Result<u64, 
 }
 
 pub(super) fn measure(setup: &Setup, report: &mut Report) -> Result<(), Failure> {
-    let mut redis = ReplicatedRedis::start(setup)?;
-    let before = sent_to_replicas(&mut redis.client)?;
-    redis.client.run_all((0..KEYS).map(|key| Cmd::set(key, random_bytes(key))))?;
-    let theirs = (sent_to_replicas(&mut redis.client)? - before) as f64 / KEYS as f64;
+    let scratch = setup.scratch()?;
+    let mut valkey = ReplicatedValkey::start(scratch.path(), Sync::Never, None, &[])?;
+    let before = sent_to_replicas(&mut valkey)?;
+    valkey.client.run_all((0..KEYS).map(|key| Cmd::set(key, random_bytes(key))))?;
+    let theirs = (sent_to_replicas(&mut valkey)? - before) as f64 / KEYS as f64;
     let cases: [(_, _, Generator, _); 3] = [
         ("bytes sent for each key of 20 KB, random bytes", "", random_bytes, Target::None),
         ("the same, JSON", "", json_rows, Target::None),

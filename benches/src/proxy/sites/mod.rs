@@ -20,9 +20,9 @@ use isochrone_test_origin::free_address;
 
 pub(super) use self::requests::BROWSER_HEADERS;
 use self::scenario::{Scale, Scenario};
+use super::ProxyArgs;
 use super::origin::Origin;
 use super::proxies::{AMPLE_CACHE_MIB, start_daemon, start_nginx};
-use super::{ProxyArgs, product_name};
 use crate::Failure;
 use crate::http_client::HttpConnection;
 use crate::measurements::{Measurements, Unit};
@@ -102,7 +102,7 @@ pub(super) fn record(setup: &Setup, args: &ProxyArgs, measurements: &mut Measure
     for &scenario in &args.sites.scenario {
         for series in measure_scenario(setup, scenario, args)? {
             let cpu = series.rounds.iter().map(|round| round.figure(Figure::Cpu));
-            measurements.add(&format!("{scenario} site"), Unit::CpuMicros, &product_name(series.server), cpu);
+            measurements.add(&format!("{scenario} site"), Unit::CpuMicros, &series.server.to_string(), cpu);
         }
     }
     Ok(())
@@ -121,7 +121,7 @@ fn measure_scenario(setup: &Setup, scenario: Scenario, args: &ProxyArgs) -> Resu
             warm_up(at, &requests, server, scenario).map_err(|failure| format!("{server}, {scale}: {failure}"))?;
             let load = Load::Replay(Replay { address: at.address, requests: requests.clone(), connections: args.connections });
             let series = Series { scale, server, rounds: Vec::new(), origin_requests: 0 };
-            contenders.push((Contender { server, at, load, is_pinned: false }, series, process));
+            contenders.push((Contender { server, at, load }, series, process));
         }
     }
     let count = contenders.len();

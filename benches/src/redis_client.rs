@@ -10,29 +10,34 @@ use crate::Failure;
 const TIMEOUT: Duration = Duration::from_secs(120);
 const PIPELINE: usize = 100;
 
-/// The databases of a daemon. To Redis they are all the same.
+/// The databases of a daemon. To Valkey they are all the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Database {
+pub(crate) enum Database {
     Cache = 0,
     Durable = 1,
-    Strong = 2,
 }
 
-pub(super) struct Client(redis::Connection);
+pub(crate) struct Client(redis::Connection);
 
 impl Client {
-    pub(super) fn open(address: SocketAddr, database: Database) -> Result<Self, Failure> {
-        let connection = redis::Client::open(format!("redis://{address}/{}", database as u8))?.get_connection_with_timeout(TIMEOUT)?;
+    pub(crate) fn open(address: SocketAddr, database: Database) -> Result<Self, Failure> {
+        Self::open_with(address, database, None)
+    }
+
+    pub(crate) fn open_with(address: SocketAddr, database: Database, password: Option<&str>) -> Result<Self, Failure> {
+        let user = password.map(|password| format!(":{password}@")).unwrap_or_default();
+        let connection =
+            redis::Client::open(format!("redis://{user}{address}/{}", database as u8))?.get_connection_with_timeout(TIMEOUT)?;
         connection.set_read_timeout(Some(TIMEOUT))?;
         Ok(Self(connection))
     }
 
-    pub(super) fn query<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<T, Failure> {
+    pub(crate) fn query<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<T, Failure> {
         Ok(command.query(&mut self.0)?)
     }
 
     /// Runs the commands in pipelines, and returns their replies.
-    pub(super) fn query_all<T: FromRedisValue>(&mut self, commands: impl IntoIterator<Item = Cmd>) -> Result<Vec<T>, Failure> {
+    pub(crate) fn query_all<T: FromRedisValue>(&mut self, commands: impl IntoIterator<Item = Cmd>) -> Result<Vec<T>, Failure> {
         let mut commands = commands.into_iter().peekable();
         let mut replies = Vec::new();
         while commands.peek().is_some() {
@@ -45,16 +50,16 @@ impl Client {
         Ok(replies)
     }
 
-    pub(super) fn run_all(&mut self, commands: impl IntoIterator<Item = Cmd>) -> Result<(), Failure> {
+    pub(crate) fn run_all(&mut self, commands: impl IntoIterator<Item = Cmd>) -> Result<(), Failure> {
         self.query_all::<redis::Value>(commands).map(drop)
     }
 
-    pub(super) fn key_count(&mut self) -> Result<u64, Failure> {
+    pub(crate) fn key_count(&mut self) -> Result<u64, Failure> {
         self.query(&redis::cmd("DBSIZE"))
     }
 
     /// A number from `INFO`.
-    pub(super) fn info(&mut self, name: &str) -> Result<u64, Failure> {
+    pub(crate) fn info(&mut self, name: &str) -> Result<u64, Failure> {
         self.query::<InfoDict>(&redis::cmd("INFO"))?.get(name).ok_or_else(|| format!("INFO has no {name}").into())
     }
 }
