@@ -53,7 +53,7 @@ impl Store {
     /// Puts a set of values in the cache and returns at once. They are readable immediately.
     ///
     /// This is for data that may be lost (E11): [`crate::Durability::Relaxed`] sets of whole values in evictable namespaces, without
-    /// responses to store. The values are flushed to disk some seconds later, or when memory is low. A crash before that loses them.
+    /// responses to store. The values are on disk within two seconds of their last change. A crash before that loses them.
     ///
     /// Some milliseconds later, a commit appends them to the operation log if the set asks for that, notifies the observer, and calls the
     /// callback from `ended`, as in [`Store::commit_then`].
