@@ -39,7 +39,7 @@ declare_settings! {
         },
         "store.write_back_percent" {
             doc: "The percentage of the store's memory for values that may hold those of evictable namespaces that are not yet on disk. A \
-                  value is written back once it has been unchanged for a second or two (at up to 40,000 values per second), or when this \
+                  value is written back once it has been unchanged for about a second, or when this \
                   share is full. A crash loses these values, as if they had been evicted. A clean shutdown writes them first. 0 writes \
                   every value to disk immediately.",
             kind: count(0, 90),
