@@ -17,6 +17,7 @@ const VALUE_BYTES: usize = 100;
 /// The number of different keys in the test of durable writes.
 const STRING_KEYS: u64 = 100_000;
 const AMPLE_MEMORY: &str = "memory_bytes = \"4GiB\"";
+const COLLECTION_MEMORY: &str = "memory_bytes = \"256MiB\"";
 const SMALL_COLLECTION: u64 = 1000;
 
 /// The benchmark's options.
@@ -35,7 +36,7 @@ pub struct RedisArgs {
     #[arg(long, default_value_t = 500_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     pub keys: u64,
     /// Members of the large collection.
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(2000..))]
+    #[arg(long, default_value_t = 500_000, value_parser = clap::value_parser!(u64).range(2000..=1_000_000))]
     pub members: u64,
 }
 
@@ -59,25 +60,36 @@ pub(crate) fn record(setup: &Setup, args: &RedisArgs, measurements: &mut Measure
     })
 }
 
-/// The daemon has its default memory. Every command names a member that exists.
+/// Both sorted sets are in one daemon. Every command names a member that exists, or a score within the set.
 fn collections(setup: &Setup, args: &RedisArgs, measurements: &mut Measurements) -> Result<(), Failure> {
-    for (name, database, sync) in [("cached", Database::Cache, Sync::EverySecond), ("durable", Database::Durable, Sync::Always)] {
+    for (name, database, sync) in [("durable", Database::Durable, Sync::Always), ("cached", Database::Cache, Sync::EverySecond)] {
         let scratch = setup.scratch()?;
-        let servers = [Server::isochrone(setup, scratch.path(), "")?, valkey::start(scratch.path(), sync, &[])?];
-        for size in [SMALL_COLLECTION, args.members] {
+        let daemon = Server::isochrone(setup, scratch.path(), COLLECTION_MEMORY)?;
+        let peer = valkey::start(scratch.path(), sync, &[])?;
+        let sides = [(&daemon, args.members), (&daemon, SMALL_COLLECTION), (&peer, args.members)];
+        for (server, size) in sides {
             let members = Vec::from_iter((0..size).map(|number| (number, format!("{number:012}"))));
-            for server in &servers {
-                let additions = members.chunks(1000).map(|members| redis::Cmd::zadd_multiple(format!("board:{size}"), members));
-                Client::open(server.address, database)?.run_all(additions)?;
+            let mut client = Client::open(server.address, database)?;
+            for members in members.chunks(1000) {
+                client.query::<()>(&redis::Cmd::zadd_multiple(format!("board:{size}"), members))?;
             }
-            for (command, arguments) in
-                [("ZINCRBY", format!("1 {RANDOM}")), ("ZSCORE", RANDOM.to_owned()), ("ZRANGE", "0 9 REV".to_owned())]
-            {
-                let line = format!("--dbnum {} {command} board:{size} {arguments}", database as u8);
-                let load = Load { command: line, range: size, pipeline: 1, requests: args.requests };
-                let samples = alternate(args.rounds, |side, _| load.measure(&servers[side], scratch.path()))?;
-                let cpu = samples.map(|samples| samples.iter().map(|sample| sample.figure(Figure::Cpu)).collect());
-                measurements.add_pair(&format!("{command}, {name}, {size} members"), Unit::CpuMicros, VALKEY, cpu);
+        }
+        for (command, arguments) in [
+            ("ZINCRBY", format!("1 {RANDOM}")),
+            ("ZSCORE", RANDOM.to_owned()),
+            ("ZREVRANK", RANDOM.to_owned()),
+            ("ZRANGEBYSCORE", format!("{RANDOM} +inf LIMIT 0 10")),
+            ("EXISTS", String::new()),
+        ] {
+            let round = |side: usize, _| {
+                let (server, size) = sides[side];
+                let command = format!("--dbnum {} {command} board:{size} {arguments}", database as u8);
+                let sample = Load { command, range: size, pipeline: 1, requests: args.requests }.measure(server, scratch.path())?;
+                Ok(sample.figure(Figure::Cpu))
+            };
+            let samples: [_; 3] = alternate(args.rounds, round)?;
+            for (server, samples) in [ISOCHRONE, "1,000 members", VALKEY].into_iter().zip(samples) {
+                measurements.add(&format!("{command}, {name}"), Unit::CpuMicros, server, samples);
             }
         }
     }

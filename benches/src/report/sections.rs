@@ -22,7 +22,7 @@ const fn section(name: &'static str, rounds: u32, options: &'static str, short_o
 }
 
 /// Together they have to fit in about 25 minutes on two cores.
-pub(super) const SECTIONS: [Section; 19] = [
+pub(super) const SECTIONS: [Section; 20] = [
     section("proxy", 5, "proxy --only hit,private,miss,full-miss --seconds 1", ""),
     // Each round opens its connections again. In a short one, that would dominate nginx's figures.
     section("tls", 3, "proxy --only tls,http2-tls --seconds 5", "--seconds 1"),
@@ -33,6 +33,7 @@ pub(super) const SECTIONS: [Section; 19] = [
     section("redis", 3, "deployed redis --daemons 1", "--requests 10000 --budget-mib 32"),
     section("redis-neighbours", 3, "deployed redis --daemons 2", "--requests 10000 --budget-mib 32"),
     section("durable", 5, "redis --only durable --requests 50000", "--requests 2000"),
+    section("collections", 3, "redis --only collections --requests 50000", "--requests 2000 --members 5000"),
     section("mixed-sizes", 3, "steady --only mixed-sizes --budget-mib 128", "--budget-mib 16"),
     section("beyond-memory", 3, "steady --only beyond-memory --budget-mib 128", "--budget-mib 64 --seconds 1"),
     section("memory", 3, "redis --only memory --keys 500000", "--keys 20000"),

@@ -1,6 +1,7 @@
 //! Runs commands atomically against a keyspace.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -15,7 +16,7 @@ use crate::limits::Limits;
 use crate::notice::{CommandResult, Notice, NoticeLevel};
 use crate::reply::Reply;
 use crate::script::{Interpreter, RunningScript};
-use crate::value::{Entry, Hash, List, Set, SortedSet, Value};
+use crate::value::{Collection, Elements, Entry, Hash, List, Set, SortedSet, Value};
 
 /// What recording an effect or a message costs besides its payload.
 const RECORD_OVERHEAD_BYTES: usize = 128;
@@ -363,28 +364,37 @@ impl<'a> Batch<'a> {
     }
 
     /// A missing key reads as an empty collection, here and below.
-    pub(crate) fn hash(&mut self, key: &[u8]) -> Result<&Hash> {
-        Ok(self.typed(key, |value| if let Value::Hash(hash) = value { Some(&**hash) } else { None })?.unwrap_or(Hash::empty()))
+    pub(crate) fn elements<C: Collection>(&mut self, key: &[u8]) -> Result<Elements<'_, C>> {
+        self.get(key)?.map_or(Some(Elements::empty()), |entry| Elements::of(&entry.value)).ok_or(WRONG_TYPE)
     }
 
-    pub(crate) fn set(&mut self, key: &[u8]) -> Result<&Set> {
-        Ok(self.typed(key, |value| if let Value::Set(set) = value { Some(&**set) } else { None })?.unwrap_or(Set::empty()))
+    pub(crate) fn hash(&mut self, key: &[u8]) -> Result<Elements<'_, Hash>> {
+        self.elements(key)
     }
 
-    pub(crate) fn sorted_set(&mut self, key: &[u8]) -> Result<&SortedSet> {
-        Ok(self.typed(key, |value| if let Value::SortedSet(set) = value { Some(&**set) } else { None })?.unwrap_or(SortedSet::empty()))
+    pub(crate) fn set(&mut self, key: &[u8]) -> Result<Elements<'_, Set>> {
+        self.elements(key)
+    }
+
+    pub(crate) fn sorted_set(&mut self, key: &[u8]) -> Result<Elements<'_, SortedSet>> {
+        self.elements(key)
     }
 
     pub(crate) fn list(&mut self, key: &[u8]) -> Result<&VecDeque<Bytes>> {
-        Ok(self.typed(key, |value| if let Value::List(list) = value { Some(&**list) } else { None })?.unwrap_or(List::empty()).elements())
-    }
-
-    fn typed<T>(&mut self, key: &[u8], as_type: impl FnOnce(&Value) -> Option<&T>) -> Result<Option<&T>> {
-        self.get(key)?.map(|entry| as_type(&entry.value).ok_or(WRONG_TYPE)).transpose()
+        match self.get(key)?.map(|entry| &entry.value) {
+            Some(Value::List(list)) => Ok(list.elements()),
+            Some(_) => Err(WRONG_TYPE),
+            None => Ok(List::empty().elements()),
+        }
     }
 
     /// Applies `effect`. Before an effect on an element, the command must have checked the key's type.
     pub(crate) fn write(&mut self, key: &[u8], effect: Effect) -> Result<()> {
+        if let Some(name) = effect.element_name()
+            && let Some(Entry { value: Value::Stored(collection), .. }) = self.keyspace.entry(key)?
+        {
+            Arc::make_mut(collection).load(name)?;
+        }
         let before = self.get(key)?;
         let was_missing = before.is_none();
         let is_redundant = before.is_some_and(|entry| effect.is_redundant(&entry.value));

@@ -123,22 +123,22 @@ impl Effect {
                 let expires_at_ms = slot.as_ref().and_then(|entry| entry.expires_at_ms);
                 Undo::Entry(slot.replace(Entry { value: Value::String(result.clone()), expires_at_ms }))
             }
-            Self::SetField { field, value } | Self::IncrementField { field, result: value, .. } => match slot {
-                Some(Entry { value: Value::Hash(hash), .. }) => {
+            Self::SetField { field, value } | Self::IncrementField { field, result: value, .. } => match written(slot) {
+                Some(Value::Hash(hash)) => {
                     let previous = Arc::make_mut(hash).insert(field.clone(), value.clone());
                     Undo::Element(field.clone(), previous.map_or(Previous::Absent, Previous::Field))
                 }
                 _ => create(slot, Value::Hash(Arc::new([(field.clone(), value.clone())].into_iter().collect()))),
             },
-            Self::AddMember(member) => match slot {
-                Some(Entry { value: Value::Set(set), .. }) => {
+            Self::AddMember(member) => match written(slot) {
+                Some(Value::Set(set)) => {
                     let added = Arc::make_mut(set).insert(member.clone());
                     Undo::Element(member.clone(), if added { Previous::Absent } else { Previous::Member })
                 }
                 _ => create(slot, Value::Set(Arc::new([member.clone()].into_iter().collect()))),
             },
-            Self::SetScore { member, score } | Self::IncrementScore { member, result: score, .. } => match slot {
-                Some(Entry { value: Value::SortedSet(set), .. }) => {
+            Self::SetScore { member, score } | Self::IncrementScore { member, result: score, .. } => match written(slot) {
+                Some(Value::SortedSet(set)) => {
                     let previous = Arc::make_mut(set).insert(member.clone(), *score);
                     Undo::Element(member.clone(), previous.map_or(Previous::Absent, Previous::Score))
                 }
@@ -152,7 +152,7 @@ impl Effect {
                 _ => create(slot, Value::List(Arc::new(inserted.iter().cloned().collect()))),
             },
             Self::Remove(name) => {
-                let previous = slot.as_mut().map_or(Previous::Absent, |entry| remove(&mut entry.value, name));
+                let previous = written(slot).map_or(Previous::Absent, |value| remove(value, name));
                 match slot.take_if(|entry| entry.value.element_count() == 0) {
                     Some(empty) => Undo::LastElement(empty, name.clone(), previous),
                     None => Undo::Element(name.clone(), previous),
@@ -175,9 +175,23 @@ impl Effect {
         }
     }
 
+    /// The field or member that it writes.
+    #[doc(hidden)]
+    pub const fn element_name(&self) -> Option<&Bytes> {
+        match self {
+            Self::SetField { field: name, .. }
+            | Self::IncrementField { field: name, .. }
+            | Self::AddMember(name)
+            | Self::SetScore { member: name, .. }
+            | Self::IncrementScore { member: name, .. }
+            | Self::Remove(name) => Some(name),
+            _ => None,
+        }
+    }
+
     /// Whether `value` already has this member or score. Redis does not count that as a write, unlike setting an equal string or field.
     pub(crate) fn is_redundant(&self, value: &Value) -> bool {
-        match (self, value) {
+        match (self, value.written()) {
             (Self::AddMember(member), Value::Set(set)) => set.contains(member),
             (Self::SetScore { member, score } | Self::IncrementScore { member, result: score, .. }, Value::SortedSet(set)) => {
                 set.score(member) == Some(*score)
@@ -196,13 +210,17 @@ impl Effect {
     }
 }
 
+fn written(slot: &mut Option<Entry>) -> Option<&mut Value> {
+    Some(slot.as_mut()?.value.written_mut())
+}
+
 fn create(slot: &mut Option<Entry>, value: Value) -> Undo {
     Undo::Entry(slot.replace(Entry { value, expires_at_ms: None }))
 }
 
 fn remove(value: &mut Value, name: &[u8]) -> Previous {
     let previous = match value {
-        Value::RemoteString | Value::String(_) | Value::List(_) => None,
+        Value::RemoteString | Value::String(_) | Value::List(_) | Value::Stored(_) => None,
         Value::Hash(hash) => Arc::make_mut(hash).remove(name).map(Previous::Field),
         Value::Set(set) => Arc::make_mut(set).remove(name).then_some(Previous::Member),
         Value::SortedSet(set) => Arc::make_mut(set).remove(name).map(Previous::Score),
@@ -219,7 +237,7 @@ impl Undo {
                 Self::Element(name, previous).restore(slot);
             }
             (Self::Expiry(at_ms), Some(entry)) => entry.expires_at_ms = at_ms,
-            (Self::Element(name, previous), Some(entry)) => match (previous, &mut entry.value) {
+            (Self::Element(name, previous), Some(entry)) => match (previous, entry.value.written_mut()) {
                 (Previous::Field(field), Value::Hash(hash)) => drop(Arc::make_mut(hash).insert_field(name, field)),
                 (Previous::Member, Value::Set(set)) => _ = Arc::make_mut(set).insert(name),
                 (Previous::Score(score), Value::SortedSet(set)) => _ = Arc::make_mut(set).insert(name, score),

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use crate::keyspace::NotLoaded;
+use crate::value::ReadFailed;
 
 pub(crate) type Result<T> = std::result::Result<T, Failure>;
 
@@ -16,6 +17,12 @@ pub(crate) enum Failure {
     /// A refusal that a script cannot catch, such as for an exhausted budget, with its prefix.
     Fatal(String),
     NotLoaded,
+}
+
+impl From<ReadFailed> for Failure {
+    fn from(ReadFailed(message): ReadFailed) -> Self {
+        Self::Fatal(message)
+    }
 }
 
 pub(crate) const SYNTAX: Failure = error("ERR syntax error");

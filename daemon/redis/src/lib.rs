@@ -50,4 +50,5 @@ pub mod internal {
     pub use crate::glob::literal_prefix;
     pub use crate::notice::{CommandResult, Notice, NoticeLevel};
     pub use crate::reply_decoder::decode_reply;
+    pub use crate::value::{ReadFailed, StoredCollection, StoredItem, StoredItems, scan_cursor};
 }

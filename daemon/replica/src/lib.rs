@@ -87,11 +87,17 @@ pub mod internal {
     pub use crate::object::cached_value::{
         CachedValue, FillOrder, TagHash, fresh_until, is_cached_value, last_change, replaces_through, stale_window_ms, tags_of,
     };
-    pub use crate::object::changes::ObjectChanges;
+    pub use crate::object::changes::{ObjectChanges, changes_between};
+    pub use crate::object::collection::score_of;
     pub use crate::object::contents::{REMOTE_BYTES_MIN, lacks_bytes, oldest_write, remote_string, without_bytes, without_contents};
-    pub use crate::object::deletion::{delete, deleted_unread, is_removal, reduced_for_delete, sets_deadline};
+    pub use crate::object::deletion::{delete, deleted_unread, is_delete, is_removal, reduced_for_delete, sets_deadline};
     pub use crate::object::edit::edit;
+    pub use crate::object::excerpt::{
+        ElementChange, ElementTotals, StoredElement, as_large_collection, continues, edited_part, is_large_collection, missing_elements,
+        require_whole, selection_to_merge, shows_stored_elements,
+    };
     pub use crate::object::outdated::without_outdated_parts;
+    pub use crate::object::unread::Selection;
     pub use crate::parts::{STRING_PART, add_part, head_of, is_large, memory_bytes, part_count, string_of, visit_parts_not_in};
     pub use crate::typed::expiry::{extend_open_lives, has_several_lives, without_lives};
 }

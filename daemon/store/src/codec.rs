@@ -12,6 +12,8 @@ use isochrone_replica::{Causes, DigestKey, Fingerprint, Live, Record, State, Typ
 use serde::{Deserialize, Serialize, Serializer};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use crate::eventual::collections::CollectionIndex;
+
 /// The format of nearly every sealed value.
 const SEAL_FORMAT: u8 = 1;
 /// The format of operation log rows that carry more than a value's key and version.
@@ -66,6 +68,15 @@ pub(crate) enum StoredState<'a> {
         head: &'a [u8],
         parts: StoredParts,
     },
+    /// A large durable Redis collection, whose elements are in [pages](crate::eventual::collections). Since cluster format 8.
+    Indexed {
+        expires_at: Option<WallMicros>,
+        value_bytes: u64,
+        /// As for a split record.
+        #[serde(serialize_with = "as_bytes")]
+        head: &'a [u8],
+        index: Box<CollectionIndex>,
+    },
 }
 
 /// Identifies the rows that hold a record's parts.
@@ -79,7 +90,7 @@ pub(crate) struct StoredParts {
     pub(crate) sum: u128,
 }
 
-fn as_bytes<S: Serializer>(value: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn as_bytes<S: Serializer>(value: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_bytes(value)
 }
 
@@ -137,9 +148,16 @@ impl<'a> StoredRecord<'a> {
             }),
             StoredState::Tombstone => State::Tombstone,
             StoredState::Typed { state, .. } => State::Typed(postcard::from_bytes::<Typed>(state).map(Arc::new).map_err(|_| CorruptBytes)?),
-            StoredState::Split { .. } => return Err(CorruptBytes),
+            StoredState::Split { .. } | StoredState::Indexed { .. } => return Err(CorruptBytes),
         };
         Ok(Record { version: self.version, state, causes: self.causes.clone() })
+    }
+
+    /// Decodes a record without the contents that are in other rows.
+    pub(crate) fn to_head(&self) -> Result<Record, CorruptBytes> {
+        let (StoredState::Split { head, .. } | StoredState::Indexed { head, .. }) = self.state else { return self.to_record() };
+        let state = postcard::from_bytes(head).map_err(|_| CorruptBytes)?;
+        StoredRecord { insertion: None, version: self.version, state, causes: self.causes.clone() }.to_record()
     }
 
     pub(crate) fn is_live(&self) -> bool {
@@ -148,9 +166,10 @@ impl<'a> StoredRecord<'a> {
 
     pub(crate) fn expires_at(&self) -> Option<WallMicros> {
         match &self.state {
-            StoredState::Live { expires_at, .. } | StoredState::Typed { expires_at, .. } | StoredState::Split { expires_at, .. } => {
-                *expires_at
-            }
+            StoredState::Live { expires_at, .. }
+            | StoredState::Typed { expires_at, .. }
+            | StoredState::Split { expires_at, .. }
+            | StoredState::Indexed { expires_at, .. } => *expires_at,
             StoredState::Tombstone => None,
         }
     }
@@ -160,12 +179,21 @@ impl<'a> StoredRecord<'a> {
             StoredState::Live { value, .. } => value.len() as u64,
             StoredState::Tombstone => 0,
             StoredState::Typed { state, .. } => state.len() as u64,
-            StoredState::Split { value_bytes, .. } => *value_bytes,
+            StoredState::Split { value_bytes, .. } | StoredState::Indexed { value_bytes, .. } => *value_bytes,
         }
     }
 
     pub(crate) const fn parts(&self) -> Option<StoredParts> {
         if let StoredState::Split { parts, .. } = self.state { Some(parts) } else { None }
+    }
+
+    pub(crate) fn index(&self) -> Option<&CollectionIndex> {
+        if let StoredState::Indexed { index, .. } = &self.state { Some(index) } else { None }
+    }
+
+    /// What its rows in the `parts` table count against the budget.
+    pub(crate) fn parts_cost(&self) -> u64 {
+        self.parts().map(|parts| parts.cost).or(self.index().map(|index| index.cost)).unwrap_or(0)
     }
 }
 
@@ -225,6 +253,12 @@ pub(crate) fn split_fingerprint(key: DigestKey, row: &[u8], stored: &StoredRecor
         _ => encode(&(record.version, StoredRecord::of(record, None).state)),
     };
     Fingerprint::of(key, row.get(SLOT_BYTES..).unwrap_or_default(), &state)
+}
+
+/// Like [`fingerprint`], for an indexed collection. `None` for anything else. Where its pages are split does not matter.
+pub(crate) fn indexed_fingerprint(key: DigestKey, row: &[u8], stored: &StoredRecord<'_>) -> Option<Fingerprint> {
+    let StoredState::Indexed { head, index, .. } = &stored.state else { return None };
+    Some(Fingerprint::of(key, row.get(SLOT_BYTES..)?, &encode(&(stored.version, head, index.totals.sum()))))
 }
 
 /// Extracts the slot from a record's row key.

@@ -16,6 +16,7 @@ use crate::eventual::cache::SweepFilter;
 pub use crate::eventual::cache::{
     CacheCut, CacheHost, CachePolicy, CachedKey, ClusterConditions, EvictionForm, KeyRole, KeyTag, UseReport, cache_directory,
 };
+pub use crate::eventual::collections::CollectionSnapshot;
 use crate::eventual::job::CommitJob;
 pub use crate::eventual::lookup::{Access, Lookup, StoredKey};
 use crate::eventual::memory::BorrowedName;
@@ -85,6 +86,9 @@ pub trait ReplicaStore {
 
     /// Sets whether a large record may be stored in parts, which releases before cluster format 6 cannot read. The default is true.
     fn allow_split_records(&self, is_allowed: bool);
+
+    /// Sets whether a large collection may be indexed, which releases before cluster format 8 cannot read. The default is true.
+    fn allow_indexed_collections(&self, is_allowed: bool);
 
     /// Sets the policies of evictable namespaces. The next commit applies and stores them.
     fn set_cache_policies(&self, policies: Vec<(Namespace, CachePolicy)>);
@@ -179,6 +183,10 @@ impl ReplicaStore for Store {
     fn allow_cache_files(&self, is_allowed: bool) {
         self.shared.may_cache.store(is_allowed, Ordering::Release);
         self.shared.wants_migration.store(is_allowed, Ordering::Release);
+    }
+
+    fn allow_indexed_collections(&self, is_allowed: bool) {
+        self.shared.may_index.store(is_allowed, Ordering::Release);
     }
 
     fn allow_split_records(&self, is_allowed: bool) {

@@ -43,6 +43,7 @@ struct DiskState {
     read_latency: Duration,
     syncs: u64,
     written_bytes: u64,
+    read_bytes: u64,
 }
 
 #[derive(Debug, Default, Clone)]
@@ -151,6 +152,12 @@ impl SimDisk {
     #[must_use]
     pub fn syncs(&self) -> u64 {
         self.lock().syncs
+    }
+
+    /// The bytes of all reads so far.
+    #[must_use]
+    pub fn read_bytes(&self) -> u64 {
+        self.lock().read_bytes
     }
 
     /// The bytes of all writes so far.
@@ -496,6 +503,7 @@ impl StorageBackend for SimBackend {
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         Ok(self.directory.with(|disk| {
+            disk.read_bytes += out.len() as u64;
             let visible = &disk.file(self.number)?.visible;
             if offset + out.len() as u64 > visible.len {
                 return Err(io::ErrorKind::UnexpectedEof.into());

@@ -330,3 +330,56 @@ fn r5_a_daemon_that_joins_later_serves_the_collections_and_no_flushed_key() {
         expect_everywhere(&s, "HGET hash# field", "4").await;
     });
 }
+
+/// The durable keys are indexed, and the cached ones are in memory.
+#[test]
+fn r15_large_collections_merge_across_a_partition_and_a_crash_and_send_only_their_changes() {
+    play(&plan(None), async |s| {
+        s.settle(DAEMONS).await;
+        let scores = String::from_iter((0..600).map(|number| format!(" {number} m{number}")));
+        let members = String::from_iter((0..600).map(|number| format!(" m{number}")));
+        expect(&s, 0, &format!("ZADD scores#{scores}"), "600").await;
+        expect(&s, 0, &format!("SADD tag#{members}"), "600").await;
+        pause(3_000).await;
+        let sent_bytes = || (0..DAEMONS).flat_map(|from| FAR.map(|to| lock(&s.world.net).sent_bytes(from, to))).sum::<u64>();
+        let idle = sent_bytes();
+        pause(500).await;
+        let before = sent_bytes();
+        expect(&s, 1, "ZINCRBY scores# 1000 m1", "1001").await;
+        pause(500).await;
+        // The 16 sets have about 150 KB.
+        let added = (sent_bytes() - before).saturating_sub(before - idle);
+        assert!(added < 30_000, "{added} bytes");
+
+        partition(&s).await;
+        expect(&s, 0, "ZINCRBY scores# 1000 m2", "1002").await;
+        expect(&s, 2, "ZINCRBY scores# 2000 m2", "2002").await;
+        expect(&s, 0, "ZREMRANGEBYSCORE scores# 100 399", "300").await;
+        expect(&s, 2, "ZADD scores# -1 m100", "0").await;
+        expect(&s, 2, "SADD tag# m7 unseen", "1").await;
+        pause_beyond_skew().await;
+        expect(&s, 0, "DEL tag#", "1").await;
+        pause(1_000).await;
+        s.restart(2, true).await;
+        heal(&s).await;
+        s.settle(DAEMONS).await;
+        expect_everywhere(&s, "SMEMBERS tag#", "[m7 unseen]").await;
+        pause_for_collection().await;
+        // This edit prunes the removals.
+        expect(&s, 5, "ZADD scores# 500.5 late", "1").await;
+        pause(1_000).await;
+        for (command, reply) in
+            [("ZCARD scores#", "302"), ("ZSCORE scores# m2", "3002"), ("ZREVRANK scores# m1", "1"), ("ZRANK scores# late", "200")]
+        {
+            expect_everywhere(&s, command, reply).await;
+        }
+
+        expect(&s, 3, &format!("SADD tag#{members}"), "599").await;
+        pause(1_000).await;
+        flush(&s, 4).await;
+        pause(1_000).await;
+        expect(&s, 0, "SADD tag# m7", "1").await;
+        pause(1_000).await;
+        expect_everywhere(&s, "SCARD tag#", "1").await;
+    });
+}

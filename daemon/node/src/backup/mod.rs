@@ -46,6 +46,7 @@ use isochrone_gossip::Mesh;
 use isochrone_ident::{ClusterName, Hlc, Kind, Namespace, WallClock};
 use isochrone_placement::slot_of;
 use isochrone_quorum::{Member, Registers};
+use isochrone_replica::{CollectionKind, Live};
 use isochrone_store::Store;
 
 pub use entry::{BackupEntry, EntryPlace, SavedContent, SavedValue};
@@ -194,9 +195,20 @@ async fn write(context: &Arc<BackupService>, ns: Namespace, entries: Vec<BackupE
     write_strong::write(&*context.strong_path, &context.strong_path.transaction_options(), window_micros, &ns, entries).await
 }
 
+/// Of a Redis collection, only the names and the values of fields count. Its encoding can be twice as long.
+fn is_too_long(SavedValue { bytes, content_type }: &SavedValue, bytes_max: u64) -> bool {
+    if bytes.len() as u64 <= bytes_max {
+        return false;
+    }
+    let live = Live { value: bytes.clone(), content_type: content_type.clone(), expires_at: None };
+    let Some((kind, elements)) = CollectionKind::decode(&live) else { return true };
+    let payload = elements.iter().map(|(name, value)| name.len() + if kind == CollectionKind::Hash { value.len() } else { 0 });
+    payload.sum::<usize>() as u64 > bytes_max
+}
+
 fn check_entry(ns: &Namespace, BackupEntry { place, content, .. }: &BackupEntry, value_bytes_max: u64) -> Result<(), BackupError> {
     let kind = match content {
-        Some(SavedContent::Value(value)) if value.bytes.len() as u64 > value_bytes_max => {
+        Some(SavedContent::Value(value)) if is_too_long(value, value_bytes_max) => {
             return Err(BackupError::TooLong(place.key.clone()));
         }
         Some(SavedContent::Value(_)) => Kind::Value,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use isochrone_command::Level;
 use isochrone_ident::{Kind, Namespace, NodeId, Version, lock};
+use isochrone_replica::internal::as_large_collection;
 use isochrone_replica::{Actor, Live, Record, Sequence, Stamp, TypedLimits};
 use isochrone_store::{Placed, Write, WriteSet};
 use tokio::time::{Instant, timeout_at};
@@ -14,6 +15,7 @@ use super::peers::PeerRequest;
 use super::scan::ReplicaRow;
 use super::{BackupContext, BackupEntry, BackupError, EntryPlace, SavedContent, SavedValue};
 use crate::backup::BackupService;
+use crate::cluster::format::INDEXED_COLLECTIONS;
 use crate::cluster::identity::HLC_HIGH;
 use crate::eventual::find::join;
 use crate::eventual::write::refusal_of;
@@ -40,7 +42,8 @@ pub(super) async fn write(context: Arc<BackupService>, ns: Namespace, entries: V
         stream::iter(typed).map(|entry| observe(&cx, &nodes, &ns, entry)).buffered(CONCURRENT_LOOKUPS).try_collect().await?;
     // While this version is in flight, no watermark can advance past the later ones.
     let oldest = cx.stamps.issue((cx.wall)());
-    let mut batch = RestoredBatch { cx: &cx, ns, evictable, actor: context.writes.actors.of(evictable), entries: Vec::new() };
+    let may_index = !evictable && context.local.has_format(INDEXED_COLLECTIONS);
+    let mut batch = RestoredBatch { cx: &cx, ns, evictable, may_index, actor: context.writes.actors.of(evictable), entries: Vec::new() };
     values.into_iter().for_each(|entry| batch.value(entry));
     typed.into_iter().for_each(|(entry, held)| batch.typed(entry, held));
     let facts = vec![(HLC_HIGH, Some(wire::encode(&cx.stamps.last())))];
@@ -84,6 +87,8 @@ struct RestoredBatch<'a> {
     cx: &'a BackupContext<'a>,
     ns: Namespace,
     evictable: bool,
+    /// Whether a large Redis collection is written as an object, so that it is stored by element (R15).
+    may_index: bool,
     actor: Actor,
     entries: Vec<Placed>,
 }
@@ -104,7 +109,8 @@ impl RestoredBatch<'_> {
             }
             _ => Record::tombstone(self.version()),
         };
-        self.push(entry.place, Write::Merge(record));
+        let object = if self.may_index { as_large_collection(&record) } else { None };
+        self.push(entry.place, Write::Merge(object.unwrap_or(record)));
     }
 
     fn typed(&mut self, entry: BackupEntry, held: Option<Record>) {

@@ -28,5 +28,7 @@ pub(crate) const REMOTE_CACHING: u32 = 8;
 pub(crate) const OUTBID_OWNERS: u32 = 8;
 /// The first cluster format with fill tokens, stale windows, tags and invalidations.
 pub(crate) const CACHE_ASIDE: u32 = 8;
+/// The first cluster format in which large durable collections are indexed, and may have more than 100,000 elements.
+pub(crate) const INDEXED_COLLECTIONS: u32 = 8;
 /// The highest cluster format that this build can write.
 pub(crate) const FORMAT_MAX: u32 = 8;

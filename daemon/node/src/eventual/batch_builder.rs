@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use isochrone_ident::{Hlc, Kind, NodeId, Slot, Version};
-use isochrone_replica::internal::{ObjectChanges, has_several_lives};
+use isochrone_replica::internal::{ObjectChanges, Selection, has_several_lives, is_large_collection, require_whole};
 use isochrone_replica::{Causes, Record, RedisObject, Sequence};
-use isochrone_store::internal::{ReplicaStore, ReplicatedCache};
-use isochrone_store::{Logged, RequestKey, Store};
+use isochrone_store::internal::{Access, ReplicatedCache, StoredKey};
+use isochrone_store::{Logged, RequestKey};
 
 use super::log::OperationLog;
 use super::pull::RecordName;
@@ -34,6 +34,17 @@ pub(super) struct GatheredBatch {
     pub(super) through: Sequence,
     pub(super) items: Vec<ReplicationItem>,
     pub(super) answers: Vec<AnsweredRequest>,
+}
+
+/// What a peer lacks of a record.
+struct UnsentState {
+    body: ItemBody,
+    /// This node's last write of a large Redis object.
+    latest_sent: Option<Hlc>,
+    /// The size of the record, if all of it was read.
+    bytes: usize,
+    /// Whether it is in a cache and has a deadline.
+    expires: bool,
 }
 
 pub(super) struct BatchBuilder<'a> {
@@ -141,24 +152,45 @@ impl<'a> BatchBuilder<'a> {
         if was_sent && !is_cache {
             return Ok([None, None]);
         }
+        let me = local.id();
+        let sent = self.sent_objects.get(name).copied().unwrap_or_default();
+        let since = sent.max(self.log.watermarks.delivered_through());
+        let mut selection = Selection::default();
+        selection.changed_from = Some(since.next());
+        selection.has_oldest = true;
         // Sending a key must not protect it from eviction.
-        let read = if is_cache { Store::peek } else { Store::get };
-        let record = read(&self.log.store, slot, ns, *kind, key.as_bytes())?;
-        self.read_bytes += record.as_ref().map_or(0, Record::bytes);
+        let access = if is_cache { Access::Peek } else { Access::Use };
+        let unsent = |record: &Record| {
+            // The state of an evictable counter may include an eviction.
+            let own_part = record.as_typed().filter(|typed| !is_cache && !has_several_lives(typed)).and_then(|typed| typed.part_of(me));
+            let large = record.as_object().filter(|object| self.is_sent_as_changes(object));
+            let body = match (own_part, large) {
+                (Some(delta), _) => ItemBody::Delta { version: last, delta, causes: record.causes.clone() },
+                (None, Some(object)) if let Some(changes) = self.unsent_changes(record, object, [sent, since], last) => changes,
+                (None, _) => {
+                    require_whole(record);
+                    ItemBody::State(record.clone())
+                }
+            };
+            let latest_sent = large.map(|object| object.latest_of(me).unwrap_or_default());
+            let bytes = if is_cache || !is_large_collection(record) { record.bytes() } else { 0 };
+            UnsentState { body, latest_sent, bytes, expires: is_cache && record.expires_at().is_some() }
+        };
+        let found = self.log.store.with_record(StoredKey { slot, ns, kind: *kind, key: key.as_bytes() }, access, selection, unsent)?;
         let invalidate = |version: Version| ItemBody::Invalidate { node: version.node, at: version.hlc };
-        let Some(record) = record else {
+        let Some(UnsentState { body, latest_sent, bytes, expires }) = found else {
             let is_forgotten =
                 is_cache && self.log.needs_record(ns, *kind, last) && !local.options.has_planted_bug(Mutation::SkipLostWrites);
             return Ok([is_forgotten.then(|| invalidate(last)), None]);
         };
-        let invalidation =
-            (is_cache && self.log.may_have_forgotten(name, first.hlc, record.expires_at().is_some())).then(|| invalidate(first));
-        // The state of an evictable counter may include an eviction.
-        let own_part = record.as_typed().filter(|typed| !is_cache && !has_several_lives(typed)).and_then(|typed| typed.part_of(local.id()));
-        let body = match own_part {
-            Some(delta) => ItemBody::Delta { version: last, delta, causes: record.causes },
-            None => self.unsent_part(name, record, last),
-        };
+        self.read_bytes += bytes;
+        if let Some(latest) = latest_sent {
+            if self.sent_objects.len() >= SENT_OBJECTS_MAX {
+                self.sent_objects.clear();
+            }
+            self.sent_objects.insert(name.clone(), latest);
+        }
+        let invalidation = (is_cache && self.log.may_have_forgotten(name, first.hlc, expires)).then(|| invalidate(first));
         let body = match body {
             ItemBody::State(record) if is_cache => ItemBody::State(self.log.announcements.for_peer(local, self.peer, slot, name, record)),
             body => body,
@@ -166,29 +198,23 @@ impl<'a> BatchBuilder<'a> {
         Ok([invalidation, Some(body)])
     }
 
-    /// Reduces a large Redis object to what has changed since this stream last sent it, or since the peer certainly had it (R1).
-    fn unsent_part(&mut self, name: &RecordName, record: Record, logged: Version) -> ItemBody {
-        let is_large = |object: &&RedisObject| !object.is_small() || (object.bytes() > WHOLE_BYTES_MAX && self.log.local.has_cache_rules());
-        let Some(object) = record.as_object().filter(is_large) else {
-            return ItemBody::State(record);
-        };
+    fn is_sent_as_changes(&self, object: &RedisObject) -> bool {
+        !object.is_small() || (object.bytes() > WHOLE_BYTES_MAX && self.log.local.has_cache_rules())
+    }
+
+    /// What has changed in a large Redis object since this stream last `sent` it, or since the peer certainly had it, whichever is later
+    /// (R1). `None` if the peer needs all of it.
+    fn unsent_changes(&self, record: &Record, object: &RedisObject, [sent, since]: [Hlc; 2], logged: Version) -> Option<ItemBody> {
         let me = self.log.local.id();
-        if self.sent_objects.len() >= SENT_OBJECTS_MAX {
-            self.sent_objects.clear();
-        }
-        let sent = self.sent_objects.insert(name.clone(), object.latest_of(me).unwrap_or_default()).unwrap_or_default();
-        let since = sent.max(self.log.watermarks.delivered_through());
         if !self.log.local.has_cache_rule(Mutation::ChangesWithoutBase) {
-            return ItemBody::State(Record::of_object(object.changes_since(me, since)).caused_by(record.causes.clone()));
+            return Some(ItemBody::State(Record::of_object(object.changes_since(me, since)).caused_by(record.causes.clone())));
         }
         // If the write extends the deadline, the peer may have dropped the key by now. Sending it whole saves the pull.
         if sent == Hlc::ZERO && object.deadline().is_some() && logged.hlc.wall().plus_millis(LATE_MS) < self.log.local.now() {
-            return ItemBody::State(record);
+            return None;
         }
-        match ObjectChanges::since(object, me, since) {
-            Some(delta) => ItemBody::Delta { version: record.version, delta, causes: record.causes },
-            None => ItemBody::State(record),
-        }
+        let delta = ObjectChanges::since(object, me, since)?;
+        Some(ItemBody::Delta { version: record.version, delta, causes: record.causes.clone() })
     }
 
     fn stored_response(&self, request: &RequestKey) -> Result<Option<AnsweredRequest>, ExchangeError> {

@@ -8,6 +8,7 @@ use isochrone_ident::{Hlc, Key, Namespace, Slot};
 use isochrone_redis::internal::{CommandResult, NoticeLevel, Property};
 use isochrone_redis::{Batch, Command, Effect, Entry, Keyspace, NotLoaded, Outcome, ScanPage};
 use isochrone_replica::Record;
+use isochrone_store::internal::Lookup;
 use tokio::sync::MutexGuard;
 
 use super::RedisPath;
@@ -274,9 +275,16 @@ impl RedisPath {
 
     fn try_load(&self, loaded: &mut LoadedKey<'_>) -> Option<()> {
         let stable = self.watermarks.stable();
-        let record = self.try_read_record(loaded)?;
-        self.load_local_record(loaded, record, stable);
-        Some(())
+        let found = self.read_local(loaded, false).ok()?;
+        let record = match &found {
+            Lookup::Hit(record) => Some(record),
+            Lookup::Miss | Lookup::Indexed(_) => None,
+            Lookup::OnDisk => return None,
+        };
+        if !self.reads.states.is_complete(loaded.spec, record) {
+            return None;
+        }
+        self.load_found(loaded, found, stable).ok()
     }
 
     fn run_on(

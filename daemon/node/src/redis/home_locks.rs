@@ -35,7 +35,7 @@ const RELEASES_MAX: usize = 16_384;
 pub(super) struct LockedKeys {
     pub(super) guards: BTreeMap<Slot, SlotGuard>,
     /// The records that the batch has read. Its changes apply to them, whatever is evicted or received meanwhile (C2, C5).
-    pub(super) records: BTreeMap<Key, Option<Record>>,
+    pub(super) records: BTreeMap<Key, Lookup>,
     /// The stable time before they were read.
     pub(super) stable: Hlc,
     /// The view in which this daemon is their home. A new home waits for the batch, so its part commits here in any case (C3).
@@ -243,19 +243,20 @@ impl RedisPath {
             if is_for_delete {
                 loaded.access = KeyAccess::Delete;
             }
-            let Ok(Some(mut record)) = self.read_local(&loaded, true).map(Lookup::in_memory) else { break };
-            if is_for_delete {
-                record = record.map(|record| self.without_value(&loaded, record));
-            }
-            let record_bytes = record.as_ref().map_or(0, Record::bytes);
-            bytes += record_bytes;
-            // A plain value is deleted in the same way whatever has become of it.
-            if (!is_for_delete || record.as_ref().is_some_and(|record| record.as_object().is_some()))
-                && locked.pinned_bytes + record_bytes <= PINNED_BYTES_MAX
-            {
-                locked.pinned_bytes += record_bytes;
-                locked.records.insert(loaded.key, record.clone());
-            }
+            let Ok(found) = self.read_local(&loaded, true) else { break };
+            let record = match found {
+                Lookup::Indexed(snapshot) => {
+                    locked.records.insert(loaded.key.clone(), Lookup::Indexed(snapshot.clone()));
+                    if !is_for_delete && bytes + snapshot.bytes() > self.local.options.frame_bytes / 2 {
+                        break;
+                    }
+                    let read = if is_for_delete { self.placeholder_for(&loaded, &snapshot) } else { snapshot.whole() };
+                    let Ok(record) = read else { break };
+                    Some(record)
+                }
+                found => self.pin_record(loaded, found.in_memory().flatten(), locked),
+            };
+            bytes += record.as_ref().map_or(0, Record::bytes);
             if bytes <= self.local.options.frame_bytes / 2 {
                 records.push(record);
             } else if bytes > PINNED_BYTES_MAX {
@@ -263,6 +264,23 @@ impl RedisPath {
             }
         }
         records
+    }
+
+    /// Returns as much of the record as the holder needs.
+    fn pin_record(&self, loaded: LoadedKey<'_>, mut record: Option<Record>, locked: &mut LockedKeys) -> Option<Record> {
+        let is_for_delete = loaded.access == KeyAccess::Delete;
+        if is_for_delete {
+            record = record.map(|record| self.without_value(&loaded, record));
+        }
+        let bytes = record.as_ref().map_or(0, Record::bytes);
+        // A plain value is deleted in the same way whatever has become of it.
+        if (!is_for_delete || record.as_ref().is_some_and(|record| record.as_object().is_some()))
+            && locked.pinned_bytes + bytes <= PINNED_BYTES_MAX
+        {
+            locked.pinned_bytes += bytes;
+            locked.records.insert(loaded.key, record.clone().into());
+        }
+        record
     }
 
     /// Releases the locks of batches that have timed out or whose daemon is gone. Runs forever.

@@ -14,6 +14,7 @@ use isochrone_redis::internal::literal_prefix;
 use isochrone_redis::{Effect, Entry, Keyspace, NotLoaded, ScanPage, Value, ValueType};
 use isochrone_replica::Record;
 use isochrone_replica::internal::{oldest_write, string_of};
+use isochrone_store::internal::{CollectionSnapshot, Lookup};
 use tokio::time::Instant;
 
 use super::RedisPath;
@@ -100,7 +101,7 @@ pub(super) struct BatchKeys<'a> {
     last_position: usize,
     pub(super) guards: BTreeMap<Slot, SlotGuard>,
     /// The records that another daemon has read under these locks.
-    pub(super) pinned: BTreeMap<Key, Option<Record>>,
+    pub(super) pinned: BTreeMap<Key, Lookup>,
     /// The keys that have been loaded from the disk. Their reads may wait, should they have left memory again.
     warm: HashSet<Key, RandomState>,
     /// The stable time before any of the keys was read.
@@ -311,19 +312,25 @@ impl<'a> BatchKeys<'a> {
             (false, true) => KeyAccess::Inspect,
             (false, false) => KeyAccess::Use,
         };
-        let mut record = match self.pinned.get(&loaded.key) {
+        let found = match self.pinned.get(&loaded.key) {
             // The store merges the result with whatever has arrived since.
             Some(pinned) => pinned.clone(),
-            None => {
-                let found = path.read_local(loaded, self.warm.contains(&loaded.key))?;
-                found.in_memory().ok_or_else(|| Missing::OnDisk(loaded.key.clone()))?
+            None => path.read_local(loaded, self.warm.contains(&loaded.key))?,
+        };
+        let mut record = match found {
+            Lookup::Hit(record) => Some(record),
+            Lookup::Miss => None,
+            Lookup::OnDisk => return Err(Missing::OnDisk(loaded.key.clone())),
+            Lookup::Indexed(_) => {
+                path.load_found(loaded, found, self.stable)?;
+                return Ok(self.mark_read(position)?);
             }
         };
         if is_for_delete || (self.ignores_strings && record.as_ref().is_some_and(|record| record.as_object().is_none())) {
             record = record.map(|record| path.without_value(loaded, record));
         }
         let has_omitted_members = is_for_delete && records::omit_members(&mut record);
-        path.load_local_record(loaded, record, self.stable);
+        path.load_found(loaded, record.into(), self.stable)?;
         if has_omitted_members && let Some(entry) = &mut loaded.entry {
             entry.value = Value::String(Bytes::new());
         }
@@ -445,7 +452,8 @@ impl Keyspace for BatchKeys<'_> {
     }
 
     fn stored_bytes(&self, key: &[u8]) -> usize {
-        self.position(key).and_then(|position| self.keys[position].loaded.record.as_ref()).map_or(0, Record::bytes)
+        let Some(LoadedKey { record, collection, .. }) = self.position(key).map(|position| &self.keys[position].loaded) else { return 0 };
+        record.as_ref().map(Record::bytes).or(collection.as_ref().map(CollectionSnapshot::bytes)).unwrap_or(0)
     }
 
     fn report_unsupported(&self, command: &'static str, error: &str) {

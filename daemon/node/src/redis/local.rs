@@ -7,20 +7,27 @@ use isochrone_config::{Mode, NamespaceSpec, Retention};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Slot, Version, WallMicros, lock};
 use isochrone_quorum::Revision;
 use isochrone_redis::{Effect, Entry, Value};
-use isochrone_replica::internal::{CachedValue, FillOrder, after_collected, delete, deleted_unread, edit, invalidated};
-use isochrone_replica::{EditStamp, Record, RedisObject};
-use isochrone_store::internal::{Access, Lookup, ReplicaStore, ReplicatedCache, StoredKey};
+use isochrone_replica::internal::{
+    CachedValue, FillOrder, after_collected, as_large_collection, delete, deleted_unread, edit, edited_part, invalidated,
+};
+use isochrone_replica::{EditStamp, Record};
+use isochrone_store::internal::{Access, CollectionSnapshot, Lookup, ReplicaStore, ReplicatedCache, StoredKey};
 use isochrone_store::{CachedWrite, Durability, Placed, Write, WriteSet};
 use tokio::time::Instant;
 
 use super::redundant_writes::step_from;
+use super::stored_collections::{refusal_of_read, selection_of};
 use super::{RedisPath, records};
+use crate::cluster::format::INDEXED_COLLECTIONS;
 use crate::cluster::identity::HLC_HIGH;
 use crate::cluster::slot_locks::SlotGuard;
 use crate::cluster::view::ClusterView;
 use crate::eventual::write::refusal_of;
 use crate::options::Mutation;
 use crate::wire;
+
+/// What a live element may take in its record beyond its name and value: its version, and the increments of a few nodes.
+const ELEMENT_OVERHEAD_BYTES: usize = 192;
 
 /// A key as a batch sees it.
 pub(super) struct LoadedKey<'a> {
@@ -33,6 +40,8 @@ pub(super) struct LoadedKey<'a> {
     pub(super) missing_since: Option<Revision>,
     /// The record, without what a flush has removed.
     pub(super) record: Option<Record>,
+    /// Takes the place of the record for a large durable collection.
+    pub(super) collection: Option<CollectionSnapshot>,
     pub(super) entry: Option<Entry>,
     /// Whether it was read from this daemon's store, and has other replicas that keep rules C4 and C5.
     is_replicated: bool,
@@ -76,6 +85,7 @@ impl<'a> LoadedKey<'a> {
             stored: None,
             missing_since: None,
             record: None,
+            collection: None,
             entry: None,
             is_replicated: false,
             lacks_replica: false,
@@ -123,14 +133,18 @@ impl RedisPath {
     /// Reads a key from the local store. The caller holds the lock of its slot.
     pub(super) fn load_local(&self, loaded: &mut LoadedKey<'_>) -> Result<(), Refusal> {
         let stable = self.watermarks.stable();
-        self.load_local_record(loaded, self.read_local(loaded, true)?.in_memory().flatten(), stable);
-        Ok(())
+        self.load_found(loaded, self.read_local(loaded, true)?, stable)
     }
 
-    pub(super) fn load_local_record(&self, loaded: &mut LoadedKey<'_>, record: Option<Record>, stable: Hlc) {
+    /// Loads what has been found in the local store.
+    pub(super) fn load_found(&self, loaded: &mut LoadedKey<'_>, found: Lookup, stable: Hlc) -> Result<(), Refusal> {
         loaded.stable = stable;
-        self.load_record(loaded, record);
         loaded.is_replicated = self.local.has_cache_rules() && self.local.view.load().members.len() > 1;
+        match found {
+            Lookup::Indexed(snapshot) => self.load_collection(loaded, snapshot)?,
+            found => self.load_record(loaded, found.in_memory().flatten()),
+        }
+        Ok(())
     }
 
     /// Prepares the delete of a key that cannot be read. It removes the members that this daemon would have if it were a replica (C5).
@@ -162,9 +176,7 @@ impl RedisPath {
             return Ok(Lookup::Hit(record));
         }
         let key = StoredKey { slot: *slot, ns: &spec.name, kind: Kind::Value, key: key.as_bytes() };
-        let access = loaded.access.of_store(spec);
-        let found = if may_wait { self.store.read(key, access).map(Lookup::from) } else { self.store.try_read(key, access) };
-        found.map_err(|error| Refusal::Internal { detail: error.to_string().into() })
+        self.store.lookup(key, loaded.access.of_store(spec), may_wait).map_err(|error| refusal_of_read(&error))
     }
 
     pub(super) fn load_record(&self, loaded: &mut LoadedKey<'_>, record: Option<Record>) {
@@ -199,21 +211,26 @@ impl RedisPath {
         now_ms: i64,
     ) -> Result<(), Refusal> {
         let cap = records::expiry_cap(loaded.spec, loaded.entry.as_ref(), now_ms).inspect(|cap| cap.apply_to(&mut loaded.entry));
-        let now = WallMicros(0).plus_millis(now_ms.cast_unsigned());
         let is_cache = loaded.is_replicated && loaded.spec.keeping == Retention::Evictable;
-        // A cache begins a key after the stable time, so a first deadline has nothing to discard (C2).
-        let stable = if is_cache { Hlc::ZERO } else { self.watermarks.stable() };
-        let settled = self.watermarks.settled();
         if is_cache && loaded.stored.is_none() && self.store.unrecovered_loss().is_none() {
             // A new or repaired replica also lacks the stable tombstones that it was never sent.
             let collected = self.store.collected_through().max(loaded.stable);
             loaded.record = loaded.record.take().filter(|flush| flush.version.hlc > collected).or_else(|| Some(after_collected(collected)));
         }
-        let bytes_before = loaded.record.as_ref().map_or(0, Record::bytes);
+        let now = WallMicros(0).plus_millis(now_ms.cast_unsigned());
+        let first = EditStamp {
+            version: version.take().unwrap_or_else(|| self.local.stamps.issue_untracked(now)),
+            now,
+            // A cache begins a key after the stable time, so a first deadline has nothing to discard (C2).
+            stable: if is_cache { Hlc::ZERO } else { self.watermarks.stable() },
+            settled: self.watermarks.settled(),
+        };
+        let effects = effects.chain(cap).filter(|effect| *effect != Effect::Expired);
         let is_fill = loaded.fill.is_some();
-        for effect in effects.chain(cap).filter(|effect| *effect != Effect::Expired) {
-            let version = version.take().unwrap_or_else(|| self.local.stamps.issue_untracked(now));
-            loaded.record = self.record_after(loaded, effect, &EditStamp { version, now, stable, settled });
+        let collection = loaded.collection.take();
+        match &collection {
+            Some(snapshot) => self.edit_collection(loaded, snapshot, &Vec::from_iter(effects), first)?,
+            None => self.edit_record(loaded, effects, first)?,
         }
         if is_fill {
             loaded.entry = loaded.record.as_ref().and_then(records::entry_of);
@@ -222,9 +239,46 @@ impl RedisPath {
             let after = loaded.version_with(loaded.record.as_ref().map(|record| record.version), now_ms);
             self.state.redundant_writes.record(step_from(&loaded.spec.name, &loaded.key, loaded.version(now_ms)), after);
         }
+        if collection.is_some() {
+            // It no longer matches the record, and the commit would have to save the old pages for its snapshot.
+            loaded.entry = None;
+        }
+        Ok(())
+    }
+
+    /// Gives the key a record with only the elements that the effects change (R15).
+    fn edit_collection(
+        &self,
+        loaded: &mut LoadedKey<'_>,
+        snapshot: &CollectionSnapshot,
+        effects: &[Effect],
+        first: EditStamp,
+    ) -> Result<(), Refusal> {
+        let fill = loaded.fill;
+        let edit = |excerpt: &Record| {
+            loaded.fill = fill;
+            loaded.record = Some(self.local.flushes.apply(&loaded.spec.name, loaded.key.as_bytes(), excerpt.clone()));
+            self.edit_record(loaded, effects.iter().cloned(), first)
+        };
+        let edited = snapshot.with_record(selection_of(snapshot, effects), edit);
+        loaded.record = loaded.record.take().map(|record| edited_part(record, first.version.hlc));
+        edited.map_err(|error| refusal_of_read(&error))?
+    }
+
+    fn edit_record(&self, loaded: &mut LoadedKey<'_>, effects: impl Iterator<Item = Effect>, first: EditStamp) -> Result<(), Refusal> {
+        let bytes_before = loaded.record.as_ref().map_or(0, Record::bytes);
+        for (index, effect) in effects.enumerate() {
+            let version = if index == 0 { first.version } else { self.local.stamps.issue_untracked(first.now) };
+            loaded.record = self.record_after(loaded, effect, &EditStamp { version, ..first });
+        }
         // Removed elements stay until they are settled, which a partition delays.
-        let bytes = loaded.record.as_ref().and_then(Record::as_object).map_or(0, RedisObject::bytes);
-        if bytes > bytes_before && bytes > self.local.options.typed.bytes.max(self.limits(loaded.spec).value_bytes) + (1 << 10) {
+        let Some(object) = loaded.record.as_ref().and_then(Record::as_object) else { return Ok(()) };
+        let bytes = object.bytes();
+        if bytes <= bytes_before {
+            return Ok(());
+        }
+        let overhead = if self.local.has_format(INDEXED_COLLECTIONS) { ELEMENT_OVERHEAD_BYTES * object.live_count() } else { 0 };
+        if bytes > self.local.options.typed.bytes.max(self.limits(loaded.spec).value_bytes) + overhead + (1 << 10) {
             let what = "bytes, including removed elements that have not reached every replica".into();
             return Err(Refusal::TooMany { what, max: self.local.options.typed.bytes as u64 });
         }
@@ -241,7 +295,12 @@ impl RedisPath {
                 let value = CachedValue { live: records::live_of(&entry), tags: Vec::new(), stale_window_ms: 0, fill: loaded.fill.take() };
                 Some(value.into_record(stamp.version, self.local.options.clock.ahead_ms_max))
             }
-            Effect::Replace(entry) => Some(Record::live(stamp.version, records::live_of(&entry))),
+            Effect::Replace(entry) => {
+                let record = Record::live(stamp.version, records::live_of(&entry));
+                let may_index = loaded.spec.keeping == Retention::Durable && self.local.has_format(INDEXED_COLLECTIONS);
+                // Only an object is stored by element.
+                if may_index && let Some(object) = as_large_collection(&record) { Some(object) } else { Some(record) }
+            }
             Effect::Delete if spares_unseen && !has_bug(Mutation::DeleteUnseen) => Some(delete(held, stamp)),
             Effect::Delete => Some(Record::tombstone(stamp.version)),
             effect => match records::edit_of(effect) {
@@ -305,6 +364,9 @@ impl RedisPath {
             }),
         );
         match tokio::time::timeout_at(deadline, committed).await {
+            Ok(Ok(committed)) if committed.outcomes.iter().any(|outcome| outcome.gap) => {
+                Err(Refusal::OutcomeUnknown { detail: "a collection fails its checksum, and was not written".into() })
+            }
             Ok(committed) => committed.map(drop).map_err(|error| refusal_of(&error)),
             Err(_) => Err(Refusal::OutcomeUnknown { detail: "the disk write timed out".into() }),
         }

@@ -43,6 +43,7 @@ mod relay;
 mod router;
 mod shape;
 mod statistics;
+mod stored_collections;
 mod strong;
 mod subscriptions;
 mod views;
@@ -83,7 +84,7 @@ use self::shape::command_of;
 use self::statistics::DatabaseCounts;
 use self::subscriptions::PeerSubscriptions;
 use self::views::CollectionViews;
-use crate::cluster::format::{CACHE_DATABASES, REDIS_LISTS};
+use crate::cluster::format::{CACHE_DATABASES, INDEXED_COLLECTIONS, REDIS_LISTS};
 use crate::cluster::local::{LocalNode, REACHABILITY_POLL};
 use crate::cluster::slot_locks::SlotLocks;
 use crate::cluster::view::ClusterView;
@@ -102,8 +103,10 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a daemon that has not heard of cluster format 3 waits for the other members to report it.
 const FORMAT_WAIT: Duration = Duration::from_secs(1);
 const SCRIPT_CACHE_BYTES: usize = 16 << 20;
-/// A collection is stored, repaired and backed up as one record.
-const ELEMENTS_MAX: usize = 100_000;
+/// A collection is repaired and backed up as one record, which takes a few hundred bytes of memory per element.
+const ELEMENTS_MAX: usize = 1_000_000;
+/// The same until the upgrade from 0.5.0 is finished.
+const UNINDEXED_ELEMENTS_MAX: usize = 100_000;
 
 /// Executes Redis commands on eventual and strong keys.
 pub(crate) struct RedisPath {
@@ -157,7 +160,7 @@ pub(crate) struct RedisState {
 impl RedisState {
     pub(crate) fn new(seed: u64, store: &Store, view: Arc<ClusterView>) -> Self {
         let memory = Arc::<MemoryBudget>::default();
-        let view_bytes_max = (store.memory_bytes_max() / 2).min(isochrone_ident::MemoryAccount::of_process().limit_bytes() / 32);
+        let view_bytes_max = store.memory_bytes_max().min(isochrone_ident::MemoryAccount::of_process().limit_bytes() / 8);
         Self {
             channels: Channels::with_budget(Arc::clone(&memory)),
             memory,
@@ -203,7 +206,7 @@ impl RedisPath {
         let mut limits = Limits::default();
         limits.key_bytes = if self.local.has_format(REDIS_LISTS) { Key::LONG_BYTES_MAX } else { Key::BYTES_MAX };
         limits.allows_empty_key = false;
-        limits.members = ELEMENTS_MAX;
+        limits.members = if self.local.has_format(INDEXED_COLLECTIONS) { ELEMENTS_MAX } else { UNINDEXED_ELEMENTS_MAX };
         limits.value_bytes = spec.value_bytes_max(ByteSize::bytes(self.local.options.value_bytes)).as_usize();
         limits
     }

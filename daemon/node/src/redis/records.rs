@@ -6,7 +6,7 @@ use bytes::Bytes;
 use isochrone_config::NamespaceSpec;
 use isochrone_ident::WallMicros;
 use isochrone_redis::{Amount, Effect, Entry, Value, ValueType};
-use isochrone_replica::internal::lacks_bytes;
+use isochrone_replica::internal::{lacks_bytes, score_of};
 use isochrone_replica::{Addend, CollectionKind, Edit, Live, Record, State};
 
 /// A list is encoded like a set, in its order. Only strong keys have lists.
@@ -14,7 +14,7 @@ const LIST_CONTENT_TYPE: &str = "application/vnd.isochrone.list";
 /// Stands for a value that was not loaded. It is recognized by its address.
 static OMITTED_VALUE: [u8; 1] = [0];
 
-fn millis_of(deadline: Option<WallMicros>) -> Option<i64> {
+pub(super) fn millis_of(deadline: Option<WallMicros>) -> Option<i64> {
     deadline.map(|deadline| deadline.millis().cast_signed())
 }
 
@@ -24,10 +24,6 @@ fn deadline_of(at_ms: Option<i64>) -> Option<WallMicros> {
 
 fn score_text(score: f64) -> Bytes {
     score.to_string().into()
-}
-
-fn score_of(text: &[u8]) -> f64 {
-    std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).unwrap_or_default()
 }
 
 fn collection_of(kind: CollectionKind, elements: Vec<(Bytes, Bytes)>) -> Value {

@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::retries::IdempotentRequest;
 use self::stage::UpgradeStage;
-use crate::cluster::format::{CACHE_FILES, FORMAT_MAX, REDIS_OBJECTS, SMALL_WRITES};
+use crate::cluster::format::{CACHE_FILES, FORMAT_MAX, INDEXED_COLLECTIONS, REDIS_OBJECTS, SMALL_WRITES};
 use crate::cluster::identity::{self, IdentityError};
 use crate::options::NodeOptions;
 use crate::wire::{self, NO_SERVICE};
@@ -219,6 +219,7 @@ impl FormatGate {
 
 fn activate_stage(store: &Store, stage: UpgradeStage) {
     store.allow_split_records(stage.format >= SMALL_WRITES);
+    store.allow_indexed_collections(stage.format >= INDEXED_COLLECTIONS);
     store.allow_cache_files(stage.format >= CACHE_FILES);
     metrics::gauge!("isochrone_node_cluster_format").set(stage.format);
 }

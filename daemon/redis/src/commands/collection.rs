@@ -11,7 +11,7 @@ use crate::effect::Effect;
 use crate::failure::{Failure, Result, SYNTAX, error};
 use crate::glob;
 use crate::reply::Reply;
-use crate::value::Table;
+use crate::value::{Collection, Elements, NamedItem, Value};
 
 /// Redis returns a collection of up to this size in one page, whatever the cursor and the count.
 const SINGLE_PAGE_MAX: usize = 128;
@@ -20,14 +20,10 @@ const DEFAULT_PAGE_KEYS: usize = 100;
 const DEFAULT_PAGE_ELEMENTS: usize = 10;
 
 /// `HDEL`, `SREM` and `ZREM`.
-pub(super) fn remove_named(
-    batch: &mut Batch<'_>,
-    arguments: Arguments<'_>,
-    contains: impl Fn(&mut Batch<'_>, &[u8]) -> Result<bool>,
-) -> Result<Reply> {
+pub(super) fn remove_named<C: Collection>(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
     let mut removed = 0;
     for name in &arguments[2..] {
-        if contains(batch, name)? {
+        if batch.elements::<C>(arguments[1])?.contains(name)? {
             batch.write(arguments[1], Effect::Remove(owned(name)))?;
             removed += 1;
         }
@@ -89,27 +85,29 @@ pub(super) fn scan_reply(cursor: u64, items: Vec<Reply>) -> Reply {
 }
 
 /// `HSCAN`, `SSCAN` and `ZSCAN`. `listed` returns the names of a small collection in the order that Redis uses.
-pub(super) fn scan<'a, V>(
-    table: &'a Table<V>,
+pub(super) fn scan<C: Collection>(
+    elements: &Elements<'_, C>,
     cursor: u64,
     options: Arguments<'_>,
-    listed: impl FnOnce() -> Vec<&'a Bytes>,
-    value_of: impl Fn(&V) -> Option<Bytes>,
+    listed: impl FnOnce(&C) -> Vec<&Bytes>,
+    value_of: impl Fn(C::Item) -> Option<Bytes>,
 ) -> Result<Reply> {
-    if table.len() == 0 {
+    if elements.len() == 0 {
         return Ok(scan_reply(0, Vec::new()));
     }
     let options = ScanOptions::parse(options, false)?;
-    let (page, cursor) = if table.len() <= SINGLE_PAGE_MAX {
-        (listed().into_iter().filter_map(|name| Some((name, table.get(name)?))).collect(), 0)
+    let (page, cursor): (Vec<_>, _) = if elements.len() <= SINGLE_PAGE_MAX {
+        let whole = elements.whole()?;
+        (listed(&whole).into_iter().filter_map(|name| Some((name.clone(), whole.table().get(name)?.clone()))).collect(), 0)
     } else {
-        table.scan(cursor, options.count)
+        let (page, cursor) = elements.scan(cursor, options.count)?;
+        (page.into_iter().map(|item| (item.name, item.value)).collect(), cursor)
     };
     glob::check_cost(options.pattern, page.iter().map(|(name, _)| name.len()).sum())?;
     let mut items = Vec::new();
     for (name, value) in page {
-        if glob::matches(options.pattern, name) {
-            items.push(Reply::bulk(name));
+        if glob::matches(options.pattern, &name) {
+            items.push(Reply::Bulk(name));
             items.extend(value_of(value).map(Reply::Bulk));
         }
     }
@@ -139,27 +137,25 @@ impl Sample {
         Ok(Self { count, with_values, seed: batch.random() })
     }
 
-    pub(super) fn reply<V>(&self, table: &Table<V>, value_of: impl Fn(&V) -> Reply) -> Reply {
-        let selected = select(table, self.count.unwrap_or(1), self.seed);
-        match self.count {
-            None => Reply::bulk_or_nil(selected.first().map(|(name, _)| *name)),
-            Some(_) if self.with_values => {
-                Reply::Pairs(selected.into_iter().map(|(name, value)| (Reply::bulk(name), value_of(value))).collect())
-            }
-            Some(_) => Reply::Array(selected.into_iter().map(|(name, _)| Reply::bulk(name)).collect()),
-        }
+    pub(super) fn reply<C: Collection>(&self, elements: &Elements<'_, C>, value_of: impl Fn(C::Item) -> Reply) -> Result<Reply> {
+        let mut selected = select(elements, self.count.unwrap_or(1), self.seed)?.into_iter();
+        Ok(match self.count {
+            None => selected.next().map_or(Reply::Nil, |item| Reply::Bulk(item.name)),
+            Some(_) if self.with_values => Reply::Pairs(selected.map(|item| (Reply::Bulk(item.name), value_of(item.value))).collect()),
+            Some(_) => Reply::Array(selected.map(|item| Reply::Bulk(item.name)).collect()),
+        })
     }
 }
 
 /// Up to `count` distinct random elements, or exactly `-count` with repetition.
-pub(super) fn select<V>(table: &Table<V>, count: i64, seed: u64) -> Vec<(&Bytes, &V)> {
+pub(super) fn select<C: Collection>(elements: &Elements<'_, C>, count: i64, seed: u64) -> Result<Vec<NamedItem<C::Item>>> {
     let below = |bound: usize, draw: u64| (xxhash_rust::xxh3::xxh3_64_with_seed(&draw.to_le_bytes(), seed) % bound as u64) as usize;
-    let element = |rank| table.iter_from(rank).next();
-    let length = table.len();
+    let length = elements.len();
     if length == 0 || count >= length as i64 {
-        table.iter_from(0).collect()
-    } else if count < 0 {
-        (0..count.unsigned_abs()).filter_map(|draw| element(below(length, draw))).collect()
+        return Ok(elements.by_hash(0..length)?);
+    }
+    let ranks: Vec<usize> = if count < 0 {
+        (0..count.unsigned_abs()).map(|draw| below(length, draw)).collect()
     } else {
         // Floyd's algorithm: a uniform subset in `count` draws.
         let mut ranks = BTreeSet::new();
@@ -168,6 +164,23 @@ pub(super) fn select<V>(table: &Table<V>, count: i64, seed: u64) -> Vec<(&Bytes,
                 ranks.insert(last);
             }
         }
-        ranks.into_iter().filter_map(element).collect()
+        ranks.into_iter().collect()
+    };
+    let mut selected = Vec::with_capacity(ranks.len());
+    for rank in ranks {
+        selected.append(&mut elements.by_hash(rank..rank + 1)?);
     }
+    Ok(selected)
+}
+
+/// Brings the sources of an intersection or a difference into memory. Of all but the first, only what they share with it is needed.
+pub(super) fn load_filters(sources: Vec<Value>) -> Result<Vec<Value>> {
+    let mut loaded: Vec<Value> = Vec::with_capacity(sources.len());
+    for source in sources {
+        loaded.push(match loaded.first() {
+            Some(first) => source.into_common_with(first)?,
+            None => source.into_whole()?,
+        });
+    }
+    Ok(loaded)
 }

@@ -10,6 +10,7 @@ use crate::effect::{Amount, Effect};
 use crate::failure::{NOT_FINITE, NOT_FLOAT, OVERFLOW, Result, error};
 use crate::number::{LongDouble, parse_integer};
 use crate::reply::Reply;
+use crate::value::{Field, Hash};
 
 pub(super) fn hset(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
     set_fields(batch, arguments, "hset")
@@ -20,7 +21,7 @@ pub(super) fn hmset(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<R
 }
 
 pub(super) fn hsetnx(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    if batch.hash(arguments[1])?.get(arguments[2]).is_some() { Ok(Reply::flag(false)) } else { hset(batch, arguments) }
+    if batch.hash(arguments[1])?.contains(arguments[2])? { Ok(Reply::flag(false)) } else { hset(batch, arguments) }
 }
 
 fn set_fields(batch: &mut Batch<'_>, arguments: Arguments<'_>, command: &str) -> Result<Reply> {
@@ -34,24 +35,28 @@ fn set_fields(batch: &mut Batch<'_>, arguments: Arguments<'_>, command: &str) ->
 }
 
 pub(super) fn hdel(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    remove_named(batch, arguments, |batch, field| Ok(batch.hash(arguments[1])?.get(field).is_some()))
+    remove_named::<Hash>(batch, arguments)
+}
+
+fn field_reply(field: Option<Field>) -> Reply {
+    field.map_or(Reply::Nil, |field| Reply::Bulk(field.value))
 }
 
 pub(super) fn hget(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    Ok(Reply::bulk_or_nil(batch.hash(arguments[1])?.get(arguments[2])))
+    Ok(field_reply(batch.hash(arguments[1])?.get(arguments[2])?))
 }
 
 pub(super) fn hmget(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
     let hash = batch.hash(arguments[1])?;
-    Ok(Reply::Array(arguments[2..].iter().map(|field| Reply::bulk_or_nil(hash.get(field))).collect()))
+    arguments[2..].iter().map(|field| Ok(field_reply(hash.get(field)?))).collect::<Result<_>>().map(Reply::Array)
 }
 
 pub(super) fn hexists(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    Ok(Reply::flag(batch.hash(arguments[1])?.get(arguments[2]).is_some()))
+    Ok(Reply::flag(batch.hash(arguments[1])?.contains(arguments[2])?))
 }
 
 pub(super) fn hstrlen(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    Ok(Reply::count(batch.hash(arguments[1])?.get(arguments[2]).map_or(0, Bytes::len)))
+    Ok(Reply::count(batch.hash(arguments[1])?.get(arguments[2])?.map_or(0, |field| field.value.len())))
 }
 
 pub(super) fn hlen(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
@@ -59,20 +64,20 @@ pub(super) fn hlen(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Re
 }
 
 pub(super) fn hgetall(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    Ok(Reply::Map(batch.hash(arguments[1])?.iter().map(|(field, value)| (Reply::bulk(field), Reply::bulk(value))).collect()))
+    Ok(Reply::Map(batch.hash(arguments[1])?.whole()?.iter().map(|(field, value)| (Reply::bulk(field), Reply::bulk(value))).collect()))
 }
 
 pub(super) fn hkeys(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    Ok(Reply::Array(batch.hash(arguments[1])?.iter().map(|(field, _)| Reply::bulk(field)).collect()))
+    Ok(Reply::Array(batch.hash(arguments[1])?.whole()?.iter().map(|(field, _)| Reply::bulk(field)).collect()))
 }
 
 pub(super) fn hvals(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    Ok(Reply::Array(batch.hash(arguments[1])?.iter().map(|(_, value)| Reply::bulk(value)).collect()))
+    Ok(Reply::Array(batch.hash(arguments[1])?.whole()?.iter().map(|(_, value)| Reply::bulk(value)).collect()))
 }
 
 pub(super) fn hincrby(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
     let (key, field, by) = (arguments[1], arguments[2], integer(arguments[3])?);
-    let current = batch.hash(key)?.get(field).map_or(Some(0), |value| parse_integer(value));
+    let current = batch.hash(key)?.get(field)?.map_or(Some(0), |field| parse_integer(&field.value));
     let sum = current.ok_or(error("ERR hash value is not an integer"))?.checked_add(by).ok_or(OVERFLOW)?;
     batch.write(key, Effect::IncrementField { field: owned(field), by: Amount::Integer(by), result: sum.to_string().into() })?;
     batch.notify_command(key);
@@ -84,7 +89,7 @@ pub(super) fn hincrbyfloat(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> R
     if !by.is_finite() {
         return Err(error("ERR value is NaN or Infinity"));
     }
-    let current = batch.hash(key)?.get(field).map_or(Some(LongDouble::ZERO), |value| LongDouble::parse(value));
+    let current = batch.hash(key)?.get(field)?.map_or(Some(LongDouble::ZERO), |field| LongDouble::parse(&field.value));
     let result = Bytes::from(current.ok_or(error("ERR hash value is not a float"))?.format_sum(by).ok_or(NOT_FINITE)?);
     batch.write(key, Effect::IncrementField { field: owned(field), by: Amount::Float(by.to_f64()), result: result.clone() })?;
     if !by.survives_f64() {
@@ -96,10 +101,16 @@ pub(super) fn hincrbyfloat(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> R
 
 pub(super) fn hrandfield(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
     let sample = Sample::parse(batch, &arguments[2..], "withvalues")?;
-    Ok(sample.reply(batch.hash(arguments[1])?.table(), |field| Reply::bulk(&field.value)))
+    sample.reply(&batch.hash(arguments[1])?, |field| Reply::Bulk(field.value))
 }
 
 pub(super) fn hscan(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    let (cursor, hash) = (parse_cursor(arguments[2])?, batch.hash(arguments[1])?);
-    scan(hash.table(), cursor, &arguments[3..], || hash.iter().map(|(field, _)| field).collect(), |field| Some(field.value.clone()))
+    let cursor = parse_cursor(arguments[2])?;
+    scan(
+        &batch.hash(arguments[1])?,
+        cursor,
+        &arguments[3..],
+        |hash| hash.iter().map(|(field, _)| field).collect(),
+        |field| Some(field.value),
+    )
 }

@@ -8,7 +8,7 @@ use crate::effect::Effect;
 use crate::failure::{Failure, Result, SYNTAX, error, wrong_arity};
 use crate::glob;
 use crate::reply::Reply;
-use crate::value::Value;
+use crate::value::{Entry, Value};
 
 pub(super) fn del(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
     arguments[1..].iter().map(|key| batch.delete(key).map(i64::from)).sum::<Result<_>>().map(Reply::Integer)
@@ -74,7 +74,7 @@ fn copy_key(batch: &mut Batch<'_>, command: &'static str, source: &[u8], destina
     if matches!(entry.value, Value::List(_)) {
         batch.require_strong(command, destination)?;
     }
-    batch.write(destination, Effect::Replace(entry)).map(|()| true)
+    batch.write(destination, Effect::Replace(Entry { value: entry.value.into_whole()?, ..entry })).map(|()| true)
 }
 
 /// `MEMORY USAGE`: about what the key counts against the store's budget.

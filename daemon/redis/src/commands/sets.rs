@@ -6,12 +6,12 @@ use bytes::Bytes;
 
 use super::Arguments;
 use super::arguments::{Options, cardinality_limit, key_count, owned, pop_count};
-use super::collection::{Sample, parse_cursor, remove_all, remove_named, scan, select};
+use super::collection::{Sample, load_filters, parse_cursor, remove_all, remove_named, scan, select};
 use crate::batch::Batch;
 use crate::effect::Effect;
 use crate::failure::{Result, SYNTAX, WRONG_TYPE, error};
 use crate::reply::Reply;
-use crate::value::{Set, Value};
+use crate::value::{Collection, Set, Value, ValueType};
 
 fn members_reply(set: &Set) -> Reply {
     Reply::Set(set.listed().into_iter().map(Reply::bulk).collect())
@@ -33,7 +33,7 @@ fn add(batch: &mut Batch<'_>, key: &[u8], members: Arguments<'_>) -> Result<usiz
 }
 
 pub(super) fn srem(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    remove_named(batch, arguments, |batch, member| Ok(batch.set(arguments[1])?.contains(member)))
+    remove_named::<Set>(batch, arguments)
 }
 
 pub(super) fn scard(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
@@ -41,16 +41,16 @@ pub(super) fn scard(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<R
 }
 
 pub(super) fn smembers(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    batch.set(arguments[1]).map(members_reply)
+    Ok(members_reply(&*batch.set(arguments[1])?.whole()?))
 }
 
 pub(super) fn sismember(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    Ok(Reply::flag(batch.set(arguments[1])?.contains(arguments[2])))
+    Ok(Reply::flag(batch.set(arguments[1])?.contains(arguments[2])?))
 }
 
 pub(super) fn smismember(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
     let set = batch.set(arguments[1])?;
-    Ok(Reply::Array(arguments[2..].iter().map(|member| Reply::flag(set.contains(member))).collect()))
+    arguments[2..].iter().map(|member| Ok(Reply::flag(set.contains(member)?))).collect::<Result<_>>().map(Reply::Array)
 }
 
 pub(super) fn smove(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
@@ -59,7 +59,7 @@ pub(super) fn smove(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<R
         return Ok(Reply::flag(false));
     }
     batch.set(destination)?;
-    let found = batch.set(source)?.contains(member);
+    let found = batch.set(source)?.contains(member)?;
     if found && source != destination {
         batch.write(source, Effect::Remove(owned(member)))?;
         batch.notify(source, "srem");
@@ -74,8 +74,8 @@ pub(super) fn spop(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Re
     }
     let count = arguments.get(2).map(|count| pop_count(count)).transpose()?;
     let seed = batch.random();
-    let selected = select(batch.set(arguments[1])?.table(), count.unwrap_or(1) as i64, seed);
-    let members: Vec<Bytes> = selected.into_iter().map(|(member, ())| member.clone()).collect();
+    let selected = select(&batch.set(arguments[1])?, count.unwrap_or(1) as i64, seed)?;
+    let members: Vec<Bytes> = selected.into_iter().map(|item| item.name).collect();
     remove_all(batch, arguments[1], members.iter(), "spop")?;
     Ok(if count.is_some() { Reply::Set(members.into_iter().map(Reply::Bulk).collect()) } else { Reply::bulk_or_nil(members.first()) })
 }
@@ -85,28 +85,28 @@ pub(super) fn srandmember(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Re
         return Err(SYNTAX);
     }
     let sample = Sample::parse(batch, &arguments[2..], "")?;
-    Ok(sample.reply(batch.set(arguments[1])?.table(), |()| Reply::Nil))
+    sample.reply(&batch.set(arguments[1])?, |()| Reply::Nil)
 }
 
 pub(super) fn sscan(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    let (cursor, set) = (parse_cursor(arguments[2])?, batch.set(arguments[1])?);
-    scan(set.table(), cursor, &arguments[3..], || set.listed(), |()| None)
+    let cursor = parse_cursor(arguments[2])?;
+    scan(&batch.set(arguments[1])?, cursor, &arguments[3..], Set::listed, |()| None)
 }
 
 pub(super) fn sinter(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    Ok(members_reply(&intersection(&sources(batch, &arguments[1..])?).cloned().collect()))
+    Ok(members_reply(&intersection(sources(batch, &arguments[1..])?, usize::MAX)?))
 }
 
 pub(super) fn sunion(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    Ok(members_reply(&union(&sources(batch, &arguments[1..])?)))
+    Ok(members_reply(&union(sources(batch, &arguments[1..])?)?))
 }
 
 pub(super) fn sdiff(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    Ok(members_reply(&difference(&sources(batch, &arguments[1..])?)))
+    Ok(members_reply(&difference(sources(batch, &arguments[1..])?)?))
 }
 
 pub(super) fn sinterstore(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    store(batch, arguments, |sets| intersection(sets).cloned().collect())
+    store(batch, arguments, |sets| intersection(sets, usize::MAX))
 }
 
 pub(super) fn sunionstore(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
@@ -124,32 +124,48 @@ pub(super) fn sintercard(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Res
     while !options.is_empty() {
         limit = cardinality_limit(options.value("limit").ok_or(SYNTAX)?)?;
     }
-    Ok(Reply::count(intersection(&sources(batch, keys)?).take(limit).count()))
+    Ok(Reply::count(intersection(sources(batch, keys)?, limit)?.len()))
 }
 
-fn store(batch: &mut Batch<'_>, arguments: Arguments<'_>, combine: fn(&[Arc<Set>]) -> Set) -> Result<Reply> {
-    let result = combine(&sources(batch, &arguments[2..])?);
+fn store(batch: &mut Batch<'_>, arguments: Arguments<'_>, combine: fn(Vec<Value>) -> Result<Set>) -> Result<Reply> {
+    let result = combine(sources(batch, &arguments[2..])?)?;
     batch.store(arguments[1], Value::Set(Arc::new(result))).map(Reply::count)
 }
 
-fn sources(batch: &mut Batch<'_>, keys: Arguments<'_>) -> Result<Vec<Arc<Set>>> {
+fn sources(batch: &mut Batch<'_>, keys: Arguments<'_>) -> Result<Vec<Value>> {
     let sets = keys.iter().map(|key| match batch.get(key)?.map(|entry| &entry.value) {
-        None => Ok(Arc::new(Set::empty().clone())),
-        Some(Value::Set(set)) => Ok(Arc::clone(set)),
+        None => Ok(Value::Set(Arc::new(Set::empty().clone()))),
+        Some(set) if set.value_type() == ValueType::Set => Ok(set.clone()),
         Some(_) => Err(WRONG_TYPE),
     });
     sets.collect()
 }
 
-fn intersection(sets: &[Arc<Set>]) -> impl Iterator<Item = &Bytes> {
-    let smallest = sets.iter().min_by_key(|set| set.len());
-    smallest.into_iter().flat_map(|set| set.iter()).filter(|member| sets.iter().all(|set| set.contains(member)))
+fn members(set: &Value) -> impl Iterator<Item = &Bytes> {
+    Set::of(set).into_iter().flat_map(Set::iter)
 }
 
-fn union(sets: &[Arc<Set>]) -> Set {
-    sets.iter().flat_map(|set| set.iter()).cloned().collect()
+fn contains(set: &Value, member: &[u8]) -> bool {
+    Set::of(set).is_some_and(|set| set.contains(member))
 }
 
-fn difference(sets: &[Arc<Set>]) -> Set {
-    sets[0].iter().filter(|member| !sets[1..].iter().any(|set| set.contains(member))).cloned().collect()
+fn intersection(mut sets: Vec<Value>, limit: usize) -> Result<Set> {
+    sets.sort_by_key(Value::element_count);
+    let sets = load_filters(sets)?;
+    Ok(members(&sets[0]).filter(|member| sets[1..].iter().all(|set| contains(set, member))).take(limit).cloned().collect())
+}
+
+fn union(sets: Vec<Value>) -> Result<Set> {
+    let mut union = Set::empty().clone();
+    for set in sets {
+        for member in members(&set.into_whole()?) {
+            union.insert(member.clone());
+        }
+    }
+    Ok(union)
+}
+
+fn difference(sets: Vec<Value>) -> Result<Set> {
+    let sets = load_filters(sets)?;
+    Ok(members(&sets[0]).filter(|member| !sets[1..].iter().any(|set| contains(set, member))).cloned().collect())
 }

@@ -6,12 +6,13 @@ use bytes::Bytes;
 
 use super::Arguments;
 use super::arguments::{Options, cardinality_limit, integer, is};
-use super::sorted_sets::{members_at, members_reply};
+use super::collection::load_filters;
+use super::sorted_sets::members_reply;
 use crate::batch::Batch;
 use crate::failure::{Result, SYNTAX, WRONG_TYPE, error};
 use crate::number::parse_score;
 use crate::reply::Reply;
-use crate::value::{SortedSet, Value};
+use crate::value::{Collection, Set, SortedSet, Value, ValueType};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Operation {
@@ -40,27 +41,23 @@ fn zero_if_nan(score: f64) -> f64 {
 
 /// A sorted set, a set whose members count as having score 1, or a missing key.
 struct Source {
-    value: Option<Value>,
+    value: Value,
     weight: f64,
 }
 
 impl Source {
-    fn len(&self) -> usize {
-        self.value.as_ref().map_or(0, Value::element_count)
-    }
-
     fn weighted_score(&self, member: &[u8]) -> Option<f64> {
         match &self.value {
-            Some(Value::SortedSet(set)) => set.score(member).map(|score| score * self.weight),
-            Some(Value::Set(set)) => set.contains(member).then_some(self.weight),
+            Value::SortedSet(set) => set.score(member).map(|score| score * self.weight),
+            Value::Set(set) => set.contains(member).then_some(self.weight),
             _ => None,
         }
     }
 
     fn weighted_members(&self) -> Box<dyn Iterator<Item = (&Bytes, f64)> + '_> {
         match &self.value {
-            Some(Value::SortedSet(set)) => Box::new(set.iter().map(|(member, score)| (member, zero_if_nan(score * self.weight)))),
-            Some(Value::Set(set)) => Box::new(set.iter().map(|member| (member, self.weight))),
+            Value::SortedSet(set) => Box::new(set.iter().map(|(member, score)| (member, zero_if_nan(score * self.weight)))),
+            Value::Set(set) => Box::new(set.iter().map(|member| (member, self.weight))),
             _ => Box::new(std::iter::empty()),
         }
     }
@@ -102,7 +99,8 @@ fn run(batch: &mut Batch<'_>, arguments: Arguments<'_>, operation: Operation, ou
     };
     let (keys, options) = arguments[count_index + 1..].split_at_checked(count).ok_or(SYNTAX)?;
     let sources = keys.iter().map(|key| match batch.get(key)?.map(|entry| entry.value.clone()) {
-        value @ (None | Some(Value::Set(_) | Value::SortedSet(_))) => Ok(Source { value, weight: 1.0 }),
+        None => Ok(Source { value: Value::Set(Arc::new(Set::empty().clone())), weight: 1.0 }),
+        Some(value) if matches!(value.value_type(), ValueType::Set | ValueType::SortedSet) => Ok(Source { value, weight: 1.0 }),
         Some(_) => Err(WRONG_TYPE),
     });
     let mut sources = sources.collect::<Result<Vec<_>>>()?;
@@ -123,19 +121,29 @@ fn run(batch: &mut Batch<'_>, arguments: Arguments<'_>, operation: Operation, ou
         }
     }
 
-    let result = combine(&mut sources, operation, aggregate, limit);
+    let result = combine(&load(sources, operation)?, operation, aggregate, limit);
     match output {
-        Output::Members => Ok(members_reply(members_at(&result, 0..result.len(), false), with_scores)),
+        Output::Members => Ok(members_reply(result.iter().map(|(member, score)| (member.clone(), score)).collect(), with_scores)),
         Output::Store => batch.store(arguments[1], Value::SortedSet(Arc::new(result))).map(Reply::count),
         Output::Cardinality => Ok(Reply::count(result.len())),
     }
 }
 
-fn combine(sources: &mut [Source], operation: Operation, aggregate: Aggregate, limit: usize) -> SortedSet {
+/// Orders the sources, and brings what is needed of them into memory.
+fn load(mut sources: Vec<Source>, operation: Operation) -> Result<Vec<Source>> {
     if operation != Operation::Difference {
         // Redis adds scores in this order, which affects rounding.
-        sources.sort_by_key(Source::len);
+        sources.sort_by_key(|source| source.value.element_count());
     }
+    let (values, weights): (Vec<_>, Vec<_>) = sources.into_iter().map(|source| (source.value, source.weight)).unzip();
+    let values = match operation {
+        Operation::Union => values.into_iter().map(|value| Ok(value.into_whole()?)).collect::<Result<_>>()?,
+        Operation::Intersection | Operation::Difference => load_filters(values)?,
+    };
+    Ok(values.into_iter().zip(weights).map(|(value, weight)| Source { value, weight }).collect())
+}
+
+fn combine(sources: &[Source], operation: Operation, aggregate: Aggregate, limit: usize) -> SortedSet {
     let (first, others) = (sources[0].weighted_members().map(|(member, score)| (member.clone(), score)), &sources[1..]);
     match operation {
         Operation::Difference => first.filter(|(member, _)| others.iter().all(|other| other.weighted_score(member).is_none())).collect(),

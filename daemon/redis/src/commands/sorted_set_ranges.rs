@@ -11,7 +11,7 @@ use crate::batch::Batch;
 use crate::failure::{Result, SYNTAX, error};
 use crate::number::parse_bound;
 use crate::reply::Reply;
-use crate::value::{SortedSet, Value};
+use crate::value::{Elements, SortedSet, Value};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum By {
@@ -44,13 +44,13 @@ impl<'a> Boundary<'a> {
         }
     }
 
-    fn rank(self, set: &SortedSet) -> usize {
-        match self {
-            Self::Score { score, after } => set.count_before(|_, other| other < score || (after && other == score)),
-            Self::Name { name, after } => set.count_before(|other, _| other < name || (after && other == name)),
+    fn rank(self, set: &Elements<'_, SortedSet>) -> Result<usize> {
+        Ok(match self {
+            Self::Score { score, after } => set.count_before(|_, other| other < score || (after && other == score))?,
+            Self::Name { name, after } => set.count_before(|other, _| other < name || (after && other == name))?,
             Self::Start => 0,
             Self::End => set.len(),
-        }
+        })
     }
 }
 
@@ -68,19 +68,19 @@ impl<'a> Interval<'a> {
     }
 
     /// Ranks in the direction of the query: with `descending`, rank 0 is the highest member.
-    fn ranks(&self, set: &SortedSet, descending: bool) -> Range<usize> {
-        match self {
+    fn ranks(&self, set: &Elements<'_, SortedSet>, descending: bool) -> Result<Range<usize>> {
+        Ok(match self {
             Self::Ranks(start, stop) => rank_range(*start, *stop, set.len()),
             Self::Between(min, max) => {
-                let end = max.rank(set);
-                mirror_if(descending, min.rank(set).min(end)..end, set)
+                let end = max.rank(set)?;
+                mirror_if(descending, min.rank(set)?.min(end)..end, set.len())
             }
-        }
+        })
     }
 }
 
-fn mirror_if(mirror: bool, ranks: Range<usize>, set: &SortedSet) -> Range<usize> {
-    if mirror { set.len() - ranks.end..set.len() - ranks.start } else { ranks }
+fn mirror_if(mirror: bool, ranks: Range<usize>, length: usize) -> Range<usize> {
+    if mirror { length - ranks.end..length - ranks.start } else { ranks }
 }
 
 pub(super) fn zcount(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
@@ -93,7 +93,7 @@ pub(super) fn zlexcount(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Resu
 
 fn count(batch: &mut Batch<'_>, arguments: Arguments<'_>, by: By) -> Result<Reply> {
     let interval = Interval::parse(by, arguments[2], arguments[3])?;
-    Ok(Reply::count(interval.ranks(batch.sorted_set(arguments[1])?, false).len()))
+    Ok(Reply::count(interval.ranks(&batch.sorted_set(arguments[1])?, false)?.len()))
 }
 
 pub(super) fn zremrangebyrank(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
@@ -111,7 +111,7 @@ pub(super) fn zremrangebylex(batch: &mut Batch<'_>, arguments: Arguments<'_>) ->
 fn remove(batch: &mut Batch<'_>, arguments: Arguments<'_>, by: By) -> Result<Reply> {
     let interval = Interval::parse(by, arguments[2], arguments[3])?;
     let set = batch.sorted_set(arguments[1])?;
-    let members = members_at(set, interval.ranks(set, false), false);
+    let members = members_at(&set, interval.ranks(&set, false)?, false)?;
     remove_all(batch, arguments[1], members.iter().map(|(member, _)| member), batch.progress.command).map(|()| Reply::count(members.len()))
 }
 
@@ -171,14 +171,14 @@ fn query(batch: &mut Batch<'_>, arguments: Arguments<'_>, preset: Option<(By, bo
     let (min, max) = if descending && by != By::Rank { (arguments[2], arguments[1]) } else { (arguments[1], arguments[2]) };
     let interval = Interval::parse(by, min, max)?;
     let set = batch.sorted_set(arguments[0])?;
-    let mut ranks = interval.ranks(set, descending);
+    let mut ranks = interval.ranks(&set, descending)?;
     if by != By::Rank {
         // A negative offset skips everything, and a negative limit is no limit.
         let capped = |number: i64, max: usize| usize::try_from(number).map_or(max, |number| number.min(max));
         ranks.start += capped(offset, ranks.len());
         ranks.end = ranks.start + capped(limit, ranks.len());
     }
-    let members = members_at(set, mirror_if(descending, ranks, set), descending);
+    let members = members_at(&set, mirror_if(descending, ranks, set.len()), descending)?;
     match destination {
         Some(key) => batch.store(key, Value::SortedSet(Arc::new(members.into_iter().collect()))).map(Reply::count),
         None => Ok(members_reply(members, with_scores)),

@@ -12,16 +12,16 @@ use crate::effect::Effect;
 use crate::failure::{NOT_FLOAT, Result, SYNTAX, error};
 use crate::number::{format_score, parse_score};
 use crate::reply::Reply;
-use crate::value::SortedSet;
+use crate::value::{Elements, SortedSet};
 
 pub(super) type Scored = Vec<(Bytes, f64)>;
 
-pub(super) fn members_at(set: &SortedSet, ranks: Range<usize>, descending: bool) -> Scored {
-    let mut members: Scored = set.range(ranks).map(|(member, score)| (member.clone(), score)).collect();
+pub(super) fn members_at(set: &Elements<'_, SortedSet>, ranks: Range<usize>, descending: bool) -> Result<Scored> {
+    let mut members: Scored = set.by_score(ranks)?.into_iter().map(|(score, member)| (member, score)).collect();
     if descending {
         members.reverse();
     }
-    members
+    Ok(members)
 }
 
 pub(super) fn members_reply(members: Scored, with_scores: bool) -> Reply {
@@ -57,7 +57,7 @@ fn add(batch: &mut Batch<'_>, arguments: Arguments<'_>, always_increment: bool) 
     let mut last_score = None;
     let mut has_changed = false;
     for (operand, [_, member]) in operands.into_iter().zip(pairs) {
-        let current = batch.sorted_set(arguments[1])?.score(member);
+        let current = batch.sorted_set(arguments[1])?.get(member)?;
         if if current.is_some() { nx } else { xx } {
             continue;
         }
@@ -86,7 +86,7 @@ fn score_reply(score: Option<f64>) -> Reply {
 }
 
 pub(super) fn zrem(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    remove_named(batch, arguments, |batch, member| Ok(batch.sorted_set(arguments[1])?.score(member).is_some()))
+    remove_named::<SortedSet>(batch, arguments)
 }
 
 pub(super) fn zcard(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
@@ -94,21 +94,21 @@ pub(super) fn zcard(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<R
 }
 
 pub(super) fn zscore(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    Ok(score_reply(batch.sorted_set(arguments[1])?.score(arguments[2])))
+    Ok(score_reply(batch.sorted_set(arguments[1])?.get(arguments[2])?))
 }
 
 pub(super) fn zmscore(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
     let set = batch.sorted_set(arguments[1])?;
-    Ok(Reply::Array(arguments[2..].iter().map(|member| score_reply(set.score(member))).collect()))
+    arguments[2..].iter().map(|member| Ok(score_reply(set.get(member)?))).collect::<Result<_>>().map(Reply::Array)
 }
 
 pub(super) fn zrank(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    Ok(batch.sorted_set(arguments[1])?.rank(arguments[2]).map_or(Reply::Nil, Reply::count))
+    Ok(batch.sorted_set(arguments[1])?.rank(arguments[2])?.map_or(Reply::Nil, Reply::count))
 }
 
 pub(super) fn zrevrank(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
     let set = batch.sorted_set(arguments[1])?;
-    Ok(set.rank(arguments[2]).map_or(Reply::Nil, |rank| Reply::count(set.len() - 1 - rank)))
+    Ok(set.rank(arguments[2])?.map_or(Reply::Nil, |rank| Reply::count(set.len() - 1 - rank)))
 }
 
 pub(super) fn zpopmin(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
@@ -164,20 +164,20 @@ fn member_and_score((member, score): (Bytes, f64)) -> [Reply; 2] {
 fn pop(batch: &mut Batch<'_>, key: &[u8], count: usize, highest: bool) -> Result<Scored> {
     let set = batch.sorted_set(key)?;
     let count = count.min(set.len());
-    let members = members_at(set, if highest { set.len() - count..set.len() } else { 0..count }, highest);
+    let members = members_at(&set, if highest { set.len() - count..set.len() } else { 0..count }, highest)?;
     remove_all(batch, key, members.iter().map(|(member, _)| member), if highest { "zpopmax" } else { "zpopmin" }).map(|()| members)
 }
 
 pub(super) fn zrandmember(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
     let sample = Sample::parse(batch, &arguments[2..], "withscores")?;
-    Ok(sample.reply(batch.sorted_set(arguments[1])?.table(), |score| Reply::Double(*score)))
+    sample.reply(&batch.sorted_set(arguments[1])?, Reply::Double)
 }
 
 pub(super) fn zscan(batch: &mut Batch<'_>, arguments: Arguments<'_>) -> Result<Reply> {
-    let (cursor, set) = (parse_cursor(arguments[2])?, batch.sorted_set(arguments[1])?);
-    let listed = || set.iter().map(|(member, _)| member).collect();
+    let cursor = parse_cursor(arguments[2])?;
+    let set = batch.sorted_set(arguments[1])?;
     // Redis stores a whole score as an integer, and only this command prints it as one.
     let format =
         |score: f64| if score.fract() == 0.0 && score.abs() <= 2f64.powi(62) { (score as i64).to_string() } else { format_score(score) };
-    scan(set.table(), cursor, &arguments[3..], listed, |score| Some(format(*score).into()))
+    scan(&set, cursor, &arguments[3..], |set| set.iter().map(|(member, _)| member).collect(), |score| Some(format(score).into()))
 }

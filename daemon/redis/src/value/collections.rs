@@ -1,10 +1,11 @@
 //! Hashes, sets and sorted sets.
 
-use std::ops::Range;
-
 use bytes::Bytes;
 
+use super::Value;
+use super::elements::Collection;
 use super::ranked_list::RankedList;
+use super::stored::StoredItem;
 use super::table::Table;
 use crate::number::parse_integer;
 
@@ -22,10 +23,35 @@ pub(crate) struct Field {
     position: u64,
 }
 
-impl Hash {
-    pub(crate) fn empty() -> &'static Self {
+impl Collection for Hash {
+    type Item = Field;
+
+    fn empty() -> &'static Self {
         static EMPTY: Hash = Hash { fields: Table::new(), value_bytes: 0, next_position: 0 };
         &EMPTY
+    }
+
+    fn of(value: &Value) -> Option<&Self> {
+        if let Value::Hash(collection) = value { Some(collection) } else { None }
+    }
+
+    fn table(&self) -> &Table<Field> {
+        &self.fields
+    }
+
+    fn item_of(stored: &StoredItem) -> Field {
+        Field { value: stored.value.clone(), position: stored.position }
+    }
+
+    fn put(&mut self, name: Bytes, field: Field) {
+        self.insert_field(name, field);
+    }
+}
+
+impl Hash {
+    /// An empty one whose new fields come after all stored ones.
+    pub(super) fn after_stored_fields() -> Self {
+        Self { next_position: 1 << 63, ..Self::empty().clone() }
     }
 
     /// Fields and their values, in the order of insertion.
@@ -41,14 +67,6 @@ impl Hash {
 
     pub(crate) fn payload_bytes(&self) -> usize {
         self.fields.name_bytes() + self.value_bytes
-    }
-
-    pub(crate) fn table(&self) -> &Table<Field> {
-        &self.fields
-    }
-
-    pub(crate) fn get(&self, name: &[u8]) -> Option<&Bytes> {
-        self.fields.get(name).map(|field| &field.value)
     }
 
     pub(crate) fn insert(&mut self, name: Bytes, value: Bytes) -> Option<Field> {
@@ -87,12 +105,30 @@ pub struct Set {
     members: Table<()>,
 }
 
-impl Set {
-    pub(crate) fn empty() -> &'static Self {
+impl Collection for Set {
+    type Item = ();
+
+    fn empty() -> &'static Self {
         static EMPTY: Set = Set { members: Table::new() };
         &EMPTY
     }
 
+    fn of(value: &Value) -> Option<&Self> {
+        if let Value::Set(collection) = value { Some(collection) } else { None }
+    }
+
+    fn table(&self) -> &Table<()> {
+        &self.members
+    }
+
+    fn item_of(_: &StoredItem) {}
+
+    fn put(&mut self, member: Bytes, (): ()) {
+        self.insert(member);
+    }
+}
+
+impl Set {
     /// The members, in an order that depends only on their bytes.
     pub fn iter(&self) -> impl Iterator<Item = &Bytes> {
         self.members.iter_from(0).map(|(member, ())| member)
@@ -109,10 +145,6 @@ impl Set {
 
     pub(crate) fn len(&self) -> usize {
         self.members.len()
-    }
-
-    pub(crate) fn table(&self) -> &Table<()> {
-        &self.members
     }
 
     pub(crate) fn contains(&self, member: &[u8]) -> bool {
@@ -147,40 +179,47 @@ fn precedes(score: f64, member: &[u8]) -> impl Fn(&(f64, Bytes)) -> bool {
     move |(other_score, other_member)| (*other_score, &other_member[..]) < (score, member)
 }
 
-impl SortedSet {
-    pub(crate) fn empty() -> &'static Self {
+impl Collection for SortedSet {
+    type Item = f64;
+
+    fn empty() -> &'static Self {
         static EMPTY: SortedSet = SortedSet { scores: Table::new(), order: RankedList::new() };
         &EMPTY
     }
 
-    /// Members and their scores, in ascending order.
-    pub fn iter(&self) -> impl Iterator<Item = (&Bytes, f64)> {
-        self.range(0..self.len())
+    fn of(value: &Value) -> Option<&Self> {
+        if let Value::SortedSet(collection) = value { Some(collection) } else { None }
     }
 
-    pub(crate) fn range(&self, ranks: Range<usize>) -> impl Iterator<Item = (&Bytes, f64)> {
-        self.order.iter_from(ranks.start).take(ranks.len()).map(|(score, member)| (member, *score))
+    fn table(&self) -> &Table<f64> {
+        &self.scores
+    }
+
+    fn item_of(stored: &StoredItem) -> f64 {
+        stored.score
+    }
+
+    fn put(&mut self, member: Bytes, score: f64) {
+        self.insert(member, score);
+    }
+}
+
+impl SortedSet {
+    /// Members and their scores, in ascending order.
+    pub fn iter(&self) -> impl Iterator<Item = (&Bytes, f64)> {
+        self.order.iter_from(0).map(|(score, member)| (member, *score))
+    }
+
+    pub(super) const fn order(&self) -> &RankedList<(f64, Bytes)> {
+        &self.order
     }
 
     pub(crate) fn len(&self) -> usize {
         self.scores.len()
     }
 
-    pub(crate) fn table(&self) -> &Table<f64> {
-        &self.scores
-    }
-
     pub(crate) fn score(&self, member: &[u8]) -> Option<f64> {
         self.scores.get(member).copied()
-    }
-
-    pub(crate) fn rank(&self, member: &[u8]) -> Option<usize> {
-        Some(self.order.rank(precedes(self.score(member)?, member)))
-    }
-
-    /// The number of leading members for which `is_before` is true.
-    pub(crate) fn count_before(&self, is_before: impl Fn(&[u8], f64) -> bool) -> usize {
-        self.order.rank(|(score, member)| is_before(member, *score))
     }
 
     pub(crate) fn insert(&mut self, member: Bytes, score: f64) -> Option<f64> {

@@ -1,8 +1,10 @@
 //! The values of keys.
 
 mod collections;
+mod elements;
 mod list;
 mod ranked_list;
+mod stored;
 mod table;
 
 use std::sync::Arc;
@@ -11,8 +13,11 @@ use bytes::Bytes;
 
 pub(crate) use collections::Field;
 pub use collections::{Hash, Set, SortedSet};
+pub(crate) use elements::{Collection, Elements};
 pub use list::List;
-pub(crate) use table::Table;
+pub use stored::{ReadFailed, StoredCollection, StoredItem, StoredItems};
+pub(crate) use table::NamedItem;
+pub use table::scan_cursor;
 
 /// A key's value and expiry.
 #[derive(Clone, Debug, PartialEq)]
@@ -47,6 +52,9 @@ pub enum Value {
     /// A string whose bytes only another replica has. The key exists, but reading it is a miss.
     #[doc(hidden)]
     RemoteString,
+    /// A hash, a set or a sorted set that stays on disk.
+    #[doc(hidden)]
+    Stored(Arc<StoredCollection>),
 }
 
 /// What `TYPE` reports.
@@ -87,7 +95,17 @@ impl Value {
             Self::Set(_) => ValueType::Set,
             Self::SortedSet(_) => ValueType::SortedSet,
             Self::List(_) => ValueType::List,
+            Self::Stored(collection) => collection.written.value_type(),
         }
+    }
+
+    /// The part that is in memory.
+    pub(crate) fn written(&self) -> &Self {
+        if let Self::Stored(collection) = self { &collection.written } else { self }
+    }
+
+    pub(crate) fn written_mut(&mut self) -> &mut Self {
+        if let Self::Stored(collection) = self { &mut Arc::make_mut(collection).written } else { self }
     }
 
     /// A string counts as one element.
@@ -98,6 +116,7 @@ impl Value {
             Self::Set(set) => set.len(),
             Self::SortedSet(set) => set.len(),
             Self::List(list) => list.elements().len(),
+            Self::Stored(collection) => collection.len(),
         }
     }
 
@@ -109,6 +128,7 @@ impl Value {
             Self::Set(set) => set.table().name_bytes(),
             Self::SortedSet(set) => set.table().name_bytes() + set.len() * size_of::<f64>(),
             Self::List(list) => list.payload_bytes(),
+            Self::Stored(collection) => collection.payload_bytes(),
         }
     }
 }

@@ -1,5 +1,7 @@
 //! A sorted sequence with access by rank, which `BTreeSet` lacks.
 
+use std::ops::Range;
+
 /// An insertion moves at most this many items.
 const CHUNK_ITEMS_MAX: usize = 256;
 
@@ -72,6 +74,10 @@ impl<T> RankedList<T> {
             items.shrink_to(items.len() * 2);
         }
         item
+    }
+
+    pub(crate) fn range(&self, ranks: Range<usize>) -> impl Iterator<Item = &T> {
+        self.iter_from(ranks.start).take(ranks.len())
     }
 
     pub(crate) fn iter_from(&self, mut rank: usize) -> impl Iterator<Item = &T> {

@@ -8,19 +8,26 @@ use super::ranked_list::{Position, RankedList};
 /// serve as a scan cursor. Colliding names are ordered by their bytes, so chosen collisions do not slow down lookups.
 #[derive(Clone, Debug)]
 pub(crate) struct Table<V> {
-    elements: RankedList<Element<V>>,
+    elements: RankedList<NamedItem<V>>,
     name_bytes: usize,
 }
 
 #[derive(Clone, Debug)]
-struct Element<V> {
-    hash: u64,
-    name: Bytes,
-    value: V,
+pub(crate) struct NamedItem<V> {
+    pub(super) hash: u64,
+    pub(crate) name: Bytes,
+    pub(crate) value: V,
 }
 
-/// Never 0, which ends a scan, and at most 2^52, so that a cursor survives conversion to a Lua or JavaScript number.
-fn hash_of(name: &[u8]) -> u64 {
+impl<V> NamedItem<V> {
+    pub(super) fn precedes(&self, other: &Self) -> bool {
+        (self.hash, &self.name) < (other.hash, &other.name)
+    }
+}
+
+/// The cursor at which a scan of a collection finds a name. It is never 0, which ends a scan, and at most 2^52, so that it survives
+/// conversion to a Lua or JavaScript number.
+pub fn scan_cursor(name: &[u8]) -> u64 {
     (xxhash_rust::xxh3::xxh3_64(name) >> 12) + 1
 }
 
@@ -42,22 +49,22 @@ impl<V> Table<V> {
     }
 
     pub(crate) fn get(&self, name: &[u8]) -> Option<&V> {
-        self.elements.get(self.search(hash_of(name), name)).filter(|element| element.name == name).map(|element| &element.value)
+        self.elements.get(self.search(scan_cursor(name), name)).filter(|element| element.name == name).map(|element| &element.value)
     }
 
     pub(crate) fn insert(&mut self, name: Bytes, value: V) -> Option<V> {
-        let hash = hash_of(&name);
+        let hash = scan_cursor(&name);
         let position = self.search(hash, &name);
         if let Some(element) = self.elements.get_mut(position).filter(|element| element.name == name) {
             return Some(std::mem::replace(&mut element.value, value));
         }
         self.name_bytes += name.len();
-        self.elements.insert(position, Element { hash, name, value });
+        self.elements.insert(position, NamedItem { hash, name, value });
         None
     }
 
     pub(crate) fn remove(&mut self, name: &[u8]) -> Option<V> {
-        let position = self.search(hash_of(name), name);
+        let position = self.search(scan_cursor(name), name);
         self.elements.get(position).filter(|element| element.name == name)?;
         self.name_bytes -= name.len();
         Some(self.elements.remove(position).value)
@@ -67,18 +74,8 @@ impl<V> Table<V> {
         self.elements.iter_from(rank).map(|element| (&element.name, &element.value))
     }
 
-    /// About `count` elements from `cursor` on, and the next cursor, which is 0 at the end.
-    pub(crate) fn scan(&self, cursor: u64, count: usize) -> (Vec<(&Bytes, &V)>, u64) {
-        let mut page = Vec::new();
-        let mut last_hash = 0;
-        for element in self.elements.iter_from(self.elements.rank(|element| element.hash < cursor)) {
-            if page.len() >= count && element.hash != last_hash {
-                return (page, element.hash);
-            }
-            last_hash = element.hash;
-            page.push((&element.name, &element.value));
-        }
-        (page, 0)
+    pub(super) const fn items(&self) -> &RankedList<NamedItem<V>> {
+        &self.elements
     }
 }
 

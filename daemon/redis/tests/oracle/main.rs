@@ -2,6 +2,7 @@
 
 mod daemon;
 mod generator;
+mod large_collections;
 mod pair;
 mod redis;
 mod scripts;
@@ -54,6 +55,7 @@ fn is_known_difference(pair: &Pair, command: &Words) -> bool {
         // A daemon stores deadlines in microseconds, which ends in the year 586,524.
         || (pair.daemon.is_some() && (name == "pexpireat" || has("pxat")) && has("9223372036854775807"))
         // Pages and cursors are opaque.
+        || (pair.has_large_keys && ["hscan", "sscan", "zscan"].contains(&name.as_str()))
         || (["scan", "sscan"].contains(&name.as_str()) && !(command.ends_with(&words("count 1000")) && has("0")))
 }
 

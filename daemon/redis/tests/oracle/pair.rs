@@ -18,6 +18,8 @@ pub(crate) struct Pair {
     pub(crate) is_strong: bool,
     /// Whether keyspace events are compared too.
     pub(crate) has_subscribers: bool,
+    /// Whether collections can exceed one page of a scan.
+    pub(crate) has_large_keys: bool,
     pub(crate) redis: Connection,
     pub(crate) server: Redis,
     protocol: Protocol,
@@ -35,6 +37,7 @@ impl Pair {
             redis: server.connect(protocol),
             server,
             has_subscribers: false,
+            has_large_keys: false,
             protocol,
             context: String::new(),
         }

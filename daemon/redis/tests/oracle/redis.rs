@@ -124,7 +124,7 @@ impl Redis {
         let mut command = Command::new("redis-server");
         command.args(["--port", "0", "--save", "", "--unixsocket", "socket"]).current_dir(&directory).stdout(Stdio::null());
         // Otherwise a long value makes Redis list a hash's fields in an unspecified order.
-        command.args(["--hash-max-listpack-value", "100000"]);
+        command.args(["--hash-max-listpack-value", "100000", "--hash-max-listpack-entries", "100000"]);
         let redis = Self { process: command.spawn().expect("redis-server on the PATH; tests/oracle/run installs it"), directory };
         let info = redis.connect(Protocol::Resp2).call(&words("info server"));
         assert!(String::from_utf8_lossy(&info.1).contains("redis_version:7.0."), "the oracle must be Redis 7.0: {info:?}");

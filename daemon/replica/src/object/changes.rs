@@ -9,6 +9,9 @@ use isochrone_ident::{Hlc, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::element::Dot;
+use super::elements::Elements;
+use super::excerpt::{ElementTotals, selection_to_merge};
+use super::unread::Selection;
 use super::{CollectionKind, RedisObject};
 use crate::{Delta, Record, State, Typed};
 
@@ -87,6 +90,18 @@ impl ObjectChanges {
         Record { version, state: State::Typed(Arc::clone(&self.part)), causes: None }
     }
 
+    /// The elements that applying the changes to an object of these totals is known to need.
+    #[must_use]
+    pub fn selection(&self, totals: &ElementTotals) -> Selection {
+        let mut selection = selection_to_merge(&self.to_record(), totals);
+        if let Some((kind, name)) = &self.anchor.element
+            && let Some(kind) = CollectionKind::ALL.get(usize::from(*kind))
+        {
+            selection.add(*kind, name.clone());
+        }
+        selection
+    }
+
     /// Whether `held` has the anchor, or a write that removed it.
     #[must_use]
     pub fn builds_on(&self, held: &Record) -> bool {
@@ -103,6 +118,17 @@ impl ObjectChanges {
         let has_part = element.is_some_and(|element| element.dots().any(|dot| dot.node == anchor.node && dot >= anchor));
         anchor < base || object.deletion.removes(Some(kind), anchor) || (has_part && object.exists())
     }
+}
+
+/// A part of `later` whose merge with `earlier` is `later`, if there is one. If the two share their history in memory, the cost depends only
+/// on the number of changes.
+#[must_use]
+pub fn changes_between(earlier: &Record, later: &Record) -> Option<Record> {
+    let (before, after) = earlier.as_object().zip(later.as_object())?;
+    let mut elements = Elements::default();
+    after.elements.for_each_different(&before.elements, &mut |item| elements.insert_item(Arc::clone(item)));
+    let changes = Record::of_object(RedisObject { elements, ..after.clone() }).caused_by(later.causes.clone());
+    (earlier.clone().merge(changes.clone()).as_ref() == Ok(later)).then_some(changes)
 }
 
 #[cfg(test)]

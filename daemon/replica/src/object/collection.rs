@@ -80,3 +80,10 @@ fn length(marker: u8, bytes: &[u8]) -> Option<(usize, &[u8])> {
     let (digits, rest) = bytes.split_at(bytes.iter().position(|byte| !byte.is_ascii_digit())?);
     Some((std::str::from_utf8(digits).ok()?.parse().ok()?, rest.strip_prefix(b"\r\n")?))
 }
+
+/// The score that a member of a sorted set has with this value. It is never -0 or NaN, so that scores have one order.
+#[must_use]
+pub fn score_of(value: &[u8]) -> f64 {
+    let score: f64 = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok()).unwrap_or_default();
+    if score == 0.0 || score.is_nan() { 0.0 } else { score }
+}

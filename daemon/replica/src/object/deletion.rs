@@ -127,6 +127,13 @@ impl RedisObject {
     }
 }
 
+/// Whether the latest write of a record deleted the key.
+#[must_use]
+pub fn is_delete(record: &Record) -> bool {
+    let Some(object) = record.as_object() else { return record.state == State::Tombstone };
+    object.deletion.latest.is_some_and(|dot| dot.at == record.version.hlc)
+}
+
 /// Whether the latest write of a record deleted the key or removed an element. A full store accepts such a record (C7).
 #[must_use]
 pub fn is_removal(record: &Record) -> bool {

@@ -10,8 +10,9 @@ use super::element::{Addend, Dot, Element};
 use super::{Expiry, RedisObject, after};
 use crate::{Record, State, Typed};
 
-/// Pruning visits every element, so it waits until the removed ones are a third of all, and at least this many.
+/// Pruning waits until the removed elements are a third of all, but for at least and at most this many.
 const PRUNED_MIN: usize = 4;
+const PRUNED_MAX: usize = 256;
 
 /// A change to part of a key. The caller has checked the key's type.
 #[derive(Debug, Clone, PartialEq)]
@@ -98,7 +99,7 @@ impl RedisObject {
             }
         }
         self.note_write(dot.node, dot.at);
-        if stamp.settled > self.settled.max(self.base.hlc) && self.has_many_removed() {
+        if stamp.settled > self.settled.max(self.base.hlc) && (self.has_many_removed() || self.elements.removed_count() >= PRUNED_MAX) {
             self.settled = stamp.settled;
             self.elements.prune(self.settled);
         }
@@ -131,9 +132,8 @@ impl RedisObject {
     /// Everything stable that is older than the oldest part here is dead, so the key's first deadline discards it.
     fn expire(&mut self, dot: Dot, deadline: Option<WallMicros>, stable: Hlc) {
         if self.expiry.is_none() && !self.has_string() && stable > self.base.hlc {
-            let mut oldest = self.counter.dots().fold(dot, Dot::min);
-            self.elements.for_each(&mut |item| oldest = item.element.dots().fold(oldest, Dot::min));
-            self.reset_to(after(stable.min(oldest.at.previous())));
+            let earliest = self.counter.dots().map(|dot| dot.at).chain(self.elements.earliest()).fold(dot.at, Hlc::min);
+            self.reset_to(after(stable.min(earliest.previous())));
         }
         self.expiry = Some(Expiry { set: dot, deadline });
     }

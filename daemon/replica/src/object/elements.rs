@@ -1,16 +1,18 @@
 //! The elements of an object, in a persistent hash trie.
 //!
 //! A clone shares all nodes, and a write copies one path. Two versions are compared by skipping the nodes that they share. Each branch
-//! knows the time of its latest change, so recent changes are found without a scan.
+//! knows the times of its latest change and its earliest removal, so recent changes and settled removals are found without a scan.
 
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use isochrone_ident::Hlc;
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::collection::CollectionKind;
 use super::element::{Dot, Element};
+use super::unread::Unread;
 
 const LEAF_ITEMS_MAX: usize = 16;
 /// Each level of the trie uses four bits of the hash.
@@ -30,7 +32,15 @@ fn key_of(kind: CollectionKind, name: &[u8]) -> ItemKey<'_> {
     (xxh3_64_with_seed(name, kind as u64), kind, name)
 }
 
+/// Selects [parts](Element::parts) by their kind, their first edit, and whether they are live. If it keeps a part, it must keep the later
+/// ones of that node too.
+pub(super) type PartFilter<'a> = &'a dyn Fn(CollectionKind, Dot, bool) -> bool;
+
 impl Item {
+    pub(super) fn new(kind: CollectionKind, name: Bytes, element: Element) -> Self {
+        Self { hash: key_of(kind, &name).0, kind, name, element }
+    }
+
     fn key(&self) -> ItemKey<'_> {
         (self.hash, self.kind, &self.name)
     }
@@ -42,6 +52,52 @@ impl Item {
     pub(super) fn is_removed_by(&self, time: Hlc) -> bool {
         self.element.is_removed_by(time)
     }
+
+    pub(super) fn removed_at(&self) -> Option<Hlc> {
+        if self.element.is_live() { None } else { Some(self.element.changed_at()) }
+    }
+}
+
+/// The number of elements of each kind, and their size.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ElementCounts {
+    live: [u32; CollectionKind::ALL.len()],
+    removed: [u32; CollectionKind::ALL.len()],
+    bytes: usize,
+}
+
+impl ElementCounts {
+    pub(super) const fn live_of(&self, kind: CollectionKind) -> usize {
+        self.live[kind as usize] as usize
+    }
+
+    pub(super) const fn len_of(&self, kind: CollectionKind) -> usize {
+        self.live_of(kind) + self.removed[kind as usize] as usize
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.live.iter().sum::<u32>() as usize + self.removed()
+    }
+
+    pub(super) fn removed(&self) -> usize {
+        self.removed.iter().sum::<u32>() as usize
+    }
+
+    fn count_of(&mut self, item: &Item) -> &mut u32 {
+        let counts = if item.element.is_live() { &mut self.live } else { &mut self.removed };
+        &mut counts[item.kind as usize]
+    }
+
+    pub(super) fn add(&mut self, item: &Item) {
+        *self.count_of(item) += 1;
+        self.bytes += item.bytes();
+    }
+
+    pub(super) fn subtract(&mut self, item: &Item) {
+        let count = self.count_of(item);
+        *count = count.saturating_sub(1);
+        self.bytes = self.bytes.saturating_sub(item.bytes());
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -50,6 +106,8 @@ enum Node {
     Leaf(Vec<Arc<Item>>),
     Branch {
         changed_at: Hlc,
+        /// No item was removed earlier.
+        removed_at: Option<Hlc>,
         /// The item with the oldest live part. It is computed on demand.
         oldest: OnceLock<Option<Arc<Item>>>,
         children: [Option<Arc<Node>>; 16],
@@ -71,7 +129,7 @@ impl Node {
     /// Returns the item that it replaced.
     fn insert(place: &mut Option<Arc<Self>>, item: Arc<Item>, depth: u32) -> Option<Arc<Item>> {
         match Arc::make_mut(place.get_or_insert_with(|| Arc::new(Self::Leaf(Vec::new())))) {
-            Self::Branch { changed_at, oldest, children } => {
+            Self::Branch { changed_at, removed_at, oldest, children } => {
                 let affects = |oldest: &Arc<Item>| {
                     oldest.key() == item.key() || item.element.oldest().is_some_and(|dot| Some(dot) < oldest.element.oldest())
                 };
@@ -79,6 +137,7 @@ impl Node {
                     oldest.take();
                 }
                 *changed_at = item.element.changed_at().max(*changed_at);
+                *removed_at = removed_at.iter().copied().chain(item.removed_at()).min();
                 Self::insert(&mut children[child_index(item.hash, depth)], item, depth + 1)
             }
             Self::Leaf(items) => {
@@ -88,11 +147,41 @@ impl Node {
                 }
                 if items.len() > LEAF_ITEMS_MAX && depth < DEPTH_MAX {
                     let items = std::mem::take(items);
-                    *place = Some(Arc::new(Self::Branch { changed_at: Hlc::ZERO, oldest: OnceLock::new(), children: Default::default() }));
+                    let children = Default::default();
+                    *place = Some(Arc::new(Self::Branch { changed_at: Hlc::ZERO, removed_at: None, oldest: OnceLock::new(), children }));
                     items.into_iter().for_each(|item| drop(Self::insert(place, item, depth)));
                 }
                 None
             }
+        }
+    }
+
+    fn removed_at(&self) -> Option<Hlc> {
+        match self {
+            Self::Leaf(items) => items.iter().filter_map(|item| item.removed_at()).min(),
+            Self::Branch { removed_at, .. } => *removed_at,
+        }
+    }
+
+    fn prune(place: &mut Option<Arc<Self>>, settled: Hlc, counts: &mut ElementCounts) {
+        let Some(node) = place.as_mut().filter(|node| node.removed_at().is_some_and(|at| at <= settled)) else { return };
+        let is_empty = match Arc::make_mut(node) {
+            Self::Leaf(items) => {
+                for item in items.extract_if(.., |item| item.is_removed_by(settled)) {
+                    counts.subtract(&item);
+                }
+                items.is_empty()
+            }
+            Self::Branch { removed_at, children, .. } => {
+                for child in children.iter_mut() {
+                    Self::prune(child, settled, counts);
+                }
+                *removed_at = children.iter().flatten().filter_map(|child| child.removed_at()).min();
+                children.iter().all(Option::is_none)
+            }
+        };
+        if is_empty {
+            *place = None;
         }
     }
 
@@ -137,74 +226,120 @@ impl Node {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Elements {
     root: Option<Arc<Node>>,
-    len: usize,
-    live: [usize; CollectionKind::ALL.len()],
-    bytes: usize,
+    counts: ElementCounts,
+    /// Set in an excerpt. Every method that reads the trie must declare what it needs of these.
+    pub(super) unread: Option<Arc<Unread>>,
 }
 
 impl Elements {
-    pub(super) const fn len(&self) -> usize {
-        self.len
+    fn total(&self, of: impl Fn(&ElementCounts) -> usize) -> usize {
+        of(&self.counts) + self.unread.as_ref().map_or(0, |unread| of(&unread.counts))
     }
 
-    pub(super) const fn live_count(&self, kind: CollectionKind) -> usize {
-        self.live[kind as usize]
+    pub(super) fn len(&self) -> usize {
+        self.total(ElementCounts::len)
+    }
+
+    pub(super) fn live_count(&self, kind: CollectionKind) -> usize {
+        self.total(|counts| counts.live_of(kind))
     }
 
     pub(super) fn removed_count(&self) -> usize {
-        self.len - self.live.iter().sum::<usize>()
+        self.total(ElementCounts::removed)
     }
 
-    pub(super) const fn bytes(&self) -> usize {
-        self.bytes
+    pub(super) fn bytes(&self) -> usize {
+        self.total(|counts| counts.bytes)
     }
 
     pub(super) fn get(&self, kind: CollectionKind, name: &[u8]) -> Option<&Element> {
-        Some(&self.root.as_ref()?.get(key_of(kind, name), 0)?.element)
+        let item = self.item(kind, name);
+        if item.is_none()
+            && let Some(unread) = &self.unread
+        {
+            unread.require_name(kind, name);
+        }
+        Some(&item?.element)
     }
 
+    /// Unlike [`Self::get`], it ignores the unread elements.
+    pub(super) fn item(&self, kind: CollectionKind, name: &[u8]) -> Option<&Arc<Item>> {
+        self.root.as_ref()?.get(key_of(kind, name), 0)
+    }
+
+    /// An excerpt must have been asked for the element before.
     pub(super) fn insert(&mut self, kind: CollectionKind, name: Bytes, element: Element) {
-        self.insert_item(Arc::new(Item { hash: key_of(kind, &name).0, kind, name, element }));
+        self.insert_item(Arc::new(Item::new(kind, name, element)));
     }
 
-    fn insert_item(&mut self, item: Arc<Item>) {
-        let kind = item.kind as usize;
-        self.len += 1;
-        self.live[kind] += usize::from(item.element.is_live());
-        self.bytes += item.bytes();
+    pub(super) fn insert_item(&mut self, item: Arc<Item>) {
+        self.counts.add(&item);
         if let Some(old) = Node::insert(&mut self.root, item, 0) {
-            self.len -= 1;
-            self.live[kind] -= usize::from(old.element.is_live());
-            self.bytes -= old.bytes();
+            self.counts.subtract(&old);
+        }
+    }
+
+    fn visit_read(&self, from: Hlc, visit: &mut dyn FnMut(&Arc<Item>)) {
+        if let Some(root) = &self.root {
+            root.visit(from, visit);
         }
     }
 
     /// Visits all items, in an order that depends only on their names.
     pub(super) fn for_each(&self, visit: &mut dyn FnMut(&Arc<Item>)) {
-        self.root.iter().for_each(|root| root.visit(Hlc::ZERO, visit));
+        self.require_all();
+        self.visit_read(Hlc::ZERO, visit);
     }
 
-    /// Visits the items that `other` lacks, or has in another state.
+    pub(super) fn require_all(&self) {
+        if let Some(unread) = &self.unread {
+            unread.require_changed_from(Hlc::ZERO);
+        }
+    }
+
+    /// Visits the items that `other` lacks, or has in another state. If only `other` is an excerpt, it also visits those that are unread there.
     pub(super) fn for_each_different(&self, other: &Self, visit: &mut dyn FnMut(&Arc<Item>)) {
-        self.root.iter().for_each(|root| root.visit_different(other.root.as_deref(), 0, visit));
+        self.require_unless_shared(other);
+        if let Some(root) = &self.root {
+            root.visit_different(other.root.as_deref(), 0, visit);
+        }
+    }
+
+    fn require_unless_shared(&self, other: &Self) {
+        if !self.lacks_the_same_as(other) {
+            self.require_all();
+        }
+    }
+
+    pub(super) fn lacks_the_same_as(&self, other: &Self) -> bool {
+        self.unread.as_ref().map(Arc::as_ptr) == other.unread.as_ref().map(Arc::as_ptr)
     }
 
     pub(super) fn changed_since(&self, time: Hlc) -> Self {
+        if let Some(unread) = &self.unread {
+            unread.require_changed_from(time.next());
+        }
         let mut changed = Self::default();
-        self.root.iter().for_each(|root| root.visit(time.next(), &mut |item| changed.insert_item(Arc::clone(item))));
+        self.visit_read(time.next(), &mut |item| changed.insert_item(Arc::clone(item)));
         changed
     }
 
     /// The oldest live part, and its item.
     pub(super) fn oldest(&self) -> Option<(Dot, &Item)> {
-        let item = self.root.as_ref()?.oldest()?;
-        Some((item.element.oldest()?, item))
+        let candidates = [self.root.as_ref().and_then(|root| root.oldest()), self.unread.as_ref().and_then(|unread| unread.oldest())];
+        candidates.into_iter().flatten().filter_map(|item| Some((item.element.oldest()?, &**item))).min_by_key(|(dot, _)| *dot)
     }
 
-    /// The [parts](Element::parts) that `keeps` selects.
-    pub(super) fn filtered(&self, keeps: &dyn Fn(CollectionKind, Dot, bool) -> bool) -> Self {
-        let mut kept = Self::default();
-        self.for_each(&mut |item| {
+    /// No part was begun earlier, whether or not it is live. An excerpt also counts the parts that it has had since it was first stored.
+    pub(super) fn earliest(&self) -> Option<Hlc> {
+        let mut earliest = self.unread.as_ref().and_then(|unread| unread.earliest());
+        self.visit_read(Hlc::ZERO, &mut |item| earliest = item.element.dots().map(|dot| dot.at).chain(earliest).min());
+        earliest
+    }
+
+    pub(super) fn filtered(&self, keeps: PartFilter<'_>) -> Self {
+        let mut kept = Self { unread: self.unread.clone().filter(|unread| unread.is_kept_by(keeps)), ..Self::default() };
+        self.visit_read(Hlc::ZERO, &mut |item| {
             if item.element.parts().all(|(dot, is_live)| keeps(item.kind, dot, is_live)) {
                 kept.insert_item(Arc::clone(item));
                 return;
@@ -219,20 +354,22 @@ impl Elements {
 
     /// Drops the elements that were removed by `settled`.
     pub(super) fn prune(&mut self, settled: Hlc) {
-        if settled > Hlc::ZERO && self.removed_count() > 0 {
-            std::mem::take(self).for_each(&mut |item| {
-                if !item.is_removed_by(settled) {
-                    self.insert_item(Arc::clone(item));
-                }
-            });
+        if settled == Hlc::ZERO {
+            return;
         }
+        if let Some(unread) = &self.unread {
+            unread.require_removed_by(settled);
+        }
+        Node::prune(&mut self.root, settled, &mut self.counts);
     }
 
     /// Merges `other`, and prunes the result. `is_pruned` says for `self` and `other` whether it was pruned with `settled` before.
     pub(super) fn join(&mut self, other: &Self, settled: Hlc, is_pruned: [bool; 2]) {
+        let size = |elements: &Self| (elements.unread.is_some(), elements.len());
         let (larger, smaller, is_pruned) =
-            if self.len >= other.len { (&*self, other, is_pruned[0]) } else { (other, &*self, is_pruned[1]) };
-        let (mut joined, mut needs_pruning) = (larger.clone(), !is_pruned);
+            if size(self) >= size(other) { (&*self, other, is_pruned[0]) } else { (other, &*self, is_pruned[1]) };
+        let mut joined = larger.clone();
+        let mut needs_pruning = !is_pruned;
         smaller.for_each_different(larger, &mut |item| {
             let item = match larger.get(item.kind, &item.name) {
                 None => Arc::clone(item),
@@ -250,8 +387,9 @@ impl Elements {
 
 impl PartialEq for Elements {
     fn eq(&self, other: &Self) -> bool {
-        let mut is_equal = (self.len, self.bytes) == (other.len, other.bytes);
+        let mut is_equal = self.len() == other.len() && self.bytes() == other.bytes();
         if is_equal {
+            other.require_unless_shared(self);
             self.for_each_different(other, &mut |_| is_equal = false);
         }
         is_equal

@@ -13,15 +13,17 @@
 pub(crate) mod cached_value;
 pub(crate) mod changes;
 mod codec;
-mod collection;
+pub(crate) mod collection;
 pub(crate) mod contents;
 pub(crate) mod deletion;
 pub(crate) mod edit;
 mod element;
 mod elements;
 mod eviction;
+pub(crate) mod excerpt;
 pub(crate) mod outdated;
 mod parts;
+pub(crate) mod unread;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -353,7 +355,10 @@ impl RedisObject {
     /// The part of the object that a replica needs if it has the writes of `node` up to `since`.
     #[must_use]
     pub fn changes_since(&self, node: NodeId, since: Hlc) -> Self {
-        let Some(latest) = self.latest_of(node) else { return self.clone() };
+        let Some(latest) = self.latest_of(node) else {
+            self.elements.require_all();
+            return self.clone();
+        };
         Self {
             string: self.string.clone().filter(|_| self.string_logged_at() > since),
             counter: self.counter.clone(),
@@ -384,6 +389,13 @@ impl RedisObject {
             + self.cache_options.as_ref().map_or(0, |options| FIXED_BYTES + size_of::<TagHash>() * options.tags.len())
             + self.counter.bytes()
             + self.elements.bytes()
+    }
+
+    /// The number of fields or members that were not removed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn live_count(&self) -> usize {
+        self.elements.len() - self.elements.removed_count()
     }
 
     /// The approximate memory usage in bytes.

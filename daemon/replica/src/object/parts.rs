@@ -14,7 +14,7 @@ impl RedisObject {
         Some((self.base, &self.string.as_ref()?.value))
     }
 
-    pub(crate) const fn element_count(&self) -> usize {
+    pub(crate) fn element_count(&self) -> usize {
         self.elements.len()
     }
 

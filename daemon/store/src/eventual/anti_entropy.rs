@@ -132,7 +132,9 @@ impl Store {
     }
 
     fn item(&self, view: RowView<'_>, key: DigestKey, row: &[u8], sealed: &[u8]) -> Result<Option<Item>, ReadError> {
-        let Ok((stored, fingerprint)) = parts::verify(view, key, row, sealed).map_err(|error| self.disk_error(&error))? else {
+        let Ok((stored, fingerprint)) =
+            parts::verify(view, &self.shared.collections, key, row, sealed).map_err(|error| self.disk_error(&error))?
+        else {
             if let Ok((_, ns, kind, key)) = parse_record_row(row) {
                 self.corrupt_record(&ns, kind, key.as_bytes());
             }

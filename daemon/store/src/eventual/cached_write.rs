@@ -66,7 +66,11 @@ impl Store {
             placed.evictable && placed.kind == Kind::Value && matches!(&placed.write, Write::Merge(record) if is_cacheable(record))
         };
         let may_be_lost = set.durability == Durability::Relaxed && set.answers.is_empty() && set.learned.is_empty();
-        if !may_be_lost || set.entries.is_empty() || !set.entries.iter().all(is_value) || !cache.has_capacity_for(set.bytes()) {
+        let records = set
+            .entries
+            .iter()
+            .filter_map(|placed| if let Write::Merge(record) = &placed.write { Some((&placed.key, record)) } else { None });
+        if !may_be_lost || set.entries.is_empty() || !set.entries.iter().all(is_value) || !cache.has_capacity_for(records) {
             return Err(set);
         }
         let put_all = || {
@@ -99,7 +103,7 @@ impl Store {
     #[must_use]
     pub fn put_in_memory(&self, CachedWrite { slot, ns, key, record, includes, issued }: CachedWrite<'_>) -> bool {
         let cache = &self.shared.cache;
-        if !is_cacheable(record) || !cache.has_capacity_for((key.as_bytes().len() + record.bytes()) as u64) {
+        if !is_cacheable(record) || !cache.has_capacity_for([(key, record)]) {
             return false;
         }
         let name = BorrowedName::new(ns, Kind::Value, key.as_bytes());

@@ -34,6 +34,7 @@ use std::sync::{Mutex, MutexGuard};
 use isochrone_ident::{Namespace, SLOTS, Slot, lock};
 use isochrone_replica::{DigestKey, Fingerprint, SlotDigest, bucket_of};
 
+use super::collections::OpenCollections;
 use super::layers::RowLayers;
 use super::parts;
 use super::shared::EventualShared;
@@ -208,7 +209,7 @@ impl DigestCounting {
     /// Counts the next page.
     pub(crate) fn count_page(&mut self, shared: &EventualShared) {
         let (Some(key), CountingMark::Through(mark), false) = (self.key, &self.mark, self.paused) else { return };
-        match read(shared, |layers| CountedPage::after(layers, key, mark, None)) {
+        match read(shared, |layers| CountedPage::after(layers, &shared.collections, key, mark, None)) {
             Ok(page) => {
                 shared.digests.apply(&page.rows);
                 shared.meters.corrupt.add(page.corrupt);
@@ -229,7 +230,7 @@ impl DigestCounting {
         let mut digests = ByNamespace::new();
         let mut next = Some(first.to_vec());
         while let Some(from) = next {
-            let page = read(shared, |layers| CountedPage::after(layers, key, &from, Some(&end)))?;
+            let page = read(shared, |layers| CountedPage::after(layers, &shared.collections, key, &from, Some(&end)))?;
             let is_counted = |row: &Vec<u8>| self.key_for(row).is_some();
             for (row, _) in page.rows.into_iter().zip(&page.names).filter(|(_, row)| is_counted(row)) {
                 digests.entry(row.ns.clone()).or_default().add(&row);
@@ -258,12 +259,18 @@ struct CountedPage {
 
 impl CountedPage {
     /// Reads a page of the rows after `mark` and before `end`.
-    fn after(layers: &RowLayers, key: DigestKey, mark: &[u8], end: Option<&[u8]>) -> Result<Self, redb::Error> {
+    fn after(
+        layers: &RowLayers,
+        collections: &OpenCollections,
+        key: DigestKey,
+        mark: &[u8],
+        end: Option<&[u8]>,
+    ) -> Result<Self, redb::Error> {
         let (mut page, mut bytes) = (Self::default(), 0);
         let end = end.map_or(Bound::Unbounded, Bound::Excluded);
         for (count, row) in (1..).zip(layers.range(RowTable::Records, (Bound::Excluded(mark), end))?) {
             let (name, sealed) = row?;
-            bytes += page.take(layers, key, name.value(), sealed.value())?;
+            bytes += page.take(layers, collections, key, name.value(), sealed.value())?;
             bytes += name.value().len() + sealed.value().len();
             if count >= PAGE_ROWS_MAX || bytes >= PAGE_BYTES {
                 page.last = Some(name.value().to_vec());
@@ -274,13 +281,20 @@ impl CountedPage {
     }
 
     /// Counts a row, and returns the size of its parts.
-    fn take(&mut self, layers: &RowLayers, key: DigestKey, row: &[u8], sealed: &[u8]) -> Result<usize, redb::Error> {
-        let verified = parts::verify(layers.view(None), key, row, sealed)?;
+    fn take(
+        &mut self,
+        layers: &RowLayers,
+        collections: &OpenCollections,
+        key: DigestKey,
+        row: &[u8],
+        sealed: &[u8],
+    ) -> Result<usize, redb::Error> {
+        let verified = parts::verify(layers.view(None), collections, key, row, sealed)?;
         let (Ok(slot), Ok(ns), Ok((stored, fingerprint))) = (slot_of_row(row), namespace_of_row(row), verified) else {
             self.corrupt += 1;
             return Ok(0);
         };
-        let parts_cost = stored.parts().map_or(0, |parts| parts.cost);
+        let parts_cost = stored.parts_cost();
         if let Some(fingerprint) = fingerprint {
             let counted = CountedRow { fingerprint, cost: record_cost(row, sealed.len()) + parts_cost };
             self.rows.push(BucketDifference::of(slot, ns, row, None, Some(counted)));

@@ -182,8 +182,9 @@ impl EventualCheckpointer {
 
     fn make_visible(&self, segment: &EventualSegment) -> Result<(), StorageFailure> {
         let base = self.engine.base().map_err(|error| StorageFailure::Fatal(error.to_string()))?;
-        let touched = segment.large.as_ref().map_or(&[][..], |(_, touched)| touched);
-        self.shared.make_visible(touched, |layers| {
+        let none = Default::default();
+        let (batch, touched) = segment.large.as_ref().unwrap_or(&none);
+        self.shared.make_visible(touched, batch, |layers, _| {
             layers.checkpointing = None;
             layers.base = Some(base);
         });

@@ -132,6 +132,12 @@ impl RowLayer {
         self.tables[table as usize].iter().map(|(name, row)| (name.bytes(), row))
     }
 
+    /// The keys of the changed rows that start with `prefix`.
+    pub(crate) fn names_with_prefix<'v>(&'v self, table: RowTable, prefix: &'v [u8]) -> impl Iterator<Item = &'v [u8]> {
+        let rows = self.range(table, (Bound::Included(prefix), Bound::Unbounded));
+        rows.map(|(name, _)| name.bytes()).take_while(move |name| name.starts_with(prefix))
+    }
+
     /// Writes a row. `is_new` means that no lower layer has it.
     pub(crate) fn insert(&mut self, table: RowTable, name: &[u8], value: &[u8], is_new: bool) {
         self.put(table, RowName::owned(name), LayerRow { value: Some(value.into()), may_shadow: !is_new });

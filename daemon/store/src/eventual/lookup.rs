@@ -12,12 +12,16 @@ use std::sync::Arc;
 
 use isochrone_ident::{Key, Kind, Namespace, Slot};
 use isochrone_replica::Record;
+use isochrone_replica::internal::Selection;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::cache::{CacheRead, CachedRecord};
+use super::collections::CollectionSnapshot;
+use super::layers::RowView;
 use super::memory::{BorrowedName, CacheMiss};
-use super::parts;
+use super::parts::{self, Checked};
+use crate::codec::{CorruptBytes, StoredRecord};
 use crate::{Driver, ReadError, Store};
 
 /// The reads that a store has at the disk at once. Further ones queue.
@@ -58,6 +62,8 @@ pub enum Access {
 pub enum Lookup {
     /// The key's record, which may be a tombstone or have expired.
     Hit(Record),
+    /// The key is a large durable collection, of which only the head has been read.
+    Indexed(CollectionSnapshot),
     /// The key has no record.
     Miss,
     /// Only the disk can tell.
@@ -71,13 +77,21 @@ impl From<Option<Record>> for Lookup {
 }
 
 impl Lookup {
-    /// The record or its absence, or `None` if it is on disk.
+    /// The whole record, after a read that could wait.
+    pub fn into_whole(self) -> Result<Option<Record>, ReadError> {
+        match self {
+            Self::Indexed(collection) => collection.whole().map(Some),
+            found => Ok(found.in_memory().flatten()),
+        }
+    }
+
+    /// The record or its absence, or `None` if any of it is on disk.
     #[must_use]
     pub fn in_memory(self) -> Option<Option<Record>> {
         match self {
             Self::Hit(record) => Some(Some(record)),
             Self::Miss => Some(None),
-            Self::OnDisk => None,
+            Self::Indexed(_) | Self::OnDisk => None,
         }
     }
 }
@@ -100,14 +114,32 @@ impl Store {
         self.lookup(key, access, false)
     }
 
-    /// Reads a record, even from the disk.
+    /// Reads a whole record, even from the disk.
     #[doc(hidden)]
     pub fn read(&self, key: StoredKey<'_>, access: Access) -> Result<Option<Record>, ReadError> {
-        Ok(self.lookup(key, access, true)?.in_memory().flatten())
+        self.lookup(key, access, true)?.into_whole()
     }
 
+    /// Returns what `work` would for a key's whole record, and reads no more of a large collection than that needs. See
+    /// [`CollectionSnapshot::with_record`].
+    #[doc(hidden)]
+    pub fn with_record<T>(
+        &self,
+        key: StoredKey<'_>,
+        access: Access,
+        selection: Selection,
+        mut work: impl FnMut(&Record) -> T,
+    ) -> Result<Option<T>, ReadError> {
+        match self.lookup(key, access, true)? {
+            Lookup::Indexed(collection) => collection.with_record(selection, work).map(Some),
+            found => Ok(found.in_memory().flatten().map(|record| work(&record))),
+        }
+    }
+
+    /// Without `may_wait`, it is [`try_read`](Self::try_read). With it, the result is never [`Lookup::OnDisk`].
+    #[doc(hidden)]
     #[inline]
-    fn lookup(&self, key: StoredKey<'_>, access: Access, may_wait: bool) -> Result<Lookup, ReadError> {
+    pub fn lookup(&self, key: StoredKey<'_>, access: Access, may_wait: bool) -> Result<Lookup, ReadError> {
         let name = key.name();
         let memory = &self.shared.memory;
         let dirty = |is_use| self.shared.cache.dirty_record(key.slot, name, is_use).map(Some);
@@ -134,10 +166,17 @@ impl Store {
         let mut cached = in_cache();
         let mut record = None;
         if matches!(cached, CacheRead::Absent) && self.may_be_in_tables(ns) {
-            if !may_wait && self.shared.table_waits.is_recent() {
+            if !may_wait && self.shared.table_waits.is_recent() && !self.shared.collections.is_recent(ns, key.key) {
                 return Ok(Lookup::OnDisk);
             }
-            record = self.find_in_tables(slot, (ns, kind, key.key), parts::load)?;
+            match self.find_in_tables(slot, (ns, kind, key.key), |view, stored| self.open_row(key, view, stored))? {
+                Some(Lookup::Hit(found)) => record = Some(found),
+                Some(collection) => {
+                    self.shared.meters.misses.increment(missed.is_some().into());
+                    return Ok(collection);
+                }
+                None => {}
+            }
         }
         // A key that moves enters the cache before it leaves the tables.
         if matches!(cached, CacheRead::Absent) && record.is_none() {
@@ -164,6 +203,13 @@ impl Store {
         Ok(record.into())
     }
 
+    /// Decodes a row of the tables, or opens its collection. The caller holds the layers.
+    pub(crate) fn open_row(&self, key: StoredKey<'_>, view: RowView<'_>, stored: &StoredRecord<'_>) -> Checked<Lookup> {
+        let Some(index) = stored.index() else { return Ok(parts::load(view, stored)?.map(Lookup::Hit)) };
+        let (Ok(head), Ok(name)) = (stored.to_head(), Key::long(key.key)) else { return Ok(Err(CorruptBytes)) };
+        Ok(Ok(Lookup::Indexed(CollectionSnapshot::open(self, key.ns.clone(), name, head, stored.value_bytes(), index.clone()))))
+    }
+
     fn may_be_in_tables(&self, ns: &Namespace) -> bool {
         self.shared.cache.namespaces.get(ns).has_rows != Some(false) || self.shared.cache.spill.spilled_through().is_some()
     }
@@ -187,10 +233,13 @@ impl Store {
         for wave in keys.chunks(IO_THREADS) {
             let on_disk = wave.iter().filter(|(slot, key)| self.is_on_disk(StoredKey { slot: *slot, ns, kind, key: key.as_bytes() }));
             let reads = Vec::from_iter(on_disk.map(|(slot, key)| {
-                let (store, slot, ns, key) = (self.clone(), *slot, ns.clone(), Key::clone(key));
-                move || {
-                    let record = store.read(StoredKey { slot, ns: &ns, kind, key: key.as_bytes() }, access);
-                    record.ok().flatten().map_or(0, |record| record.bytes())
+                let store = self.clone();
+                let slot = *slot;
+                let ns = ns.clone();
+                let key = Key::clone(key);
+                move || match store.lookup(StoredKey { slot, ns: &ns, kind, key: key.as_bytes() }, access, true) {
+                    Ok(Lookup::Hit(record)) => record.bytes(),
+                    _ => 0,
                 }
             }));
             if !reads.is_empty() {

@@ -5,6 +5,7 @@ mod bulk_write;
 pub(crate) mod cache;
 pub(crate) mod cached_read;
 pub(crate) mod cached_write;
+pub(crate) mod collections;
 mod committer;
 pub(crate) mod digests;
 pub(crate) mod engine;

@@ -5,7 +5,8 @@
 //!   parts     id, name of the part       -> the string, or one element
 //! ```
 //!
-//! A write stores the head and the parts that differ. `EXPIRE` changes no part.
+//! A write stores the head and the parts that differ. `EXPIRE` changes no part. The record is read whole, so the largest Redis collections are
+//! [indexed](super::collections) instead.
 
 use std::ops::Bound::{Excluded, Included};
 
@@ -13,9 +14,10 @@ use isochrone_replica::internal::{add_part, visit_parts_not_in};
 use isochrone_replica::{DigestKey, Fingerprint, Record};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
+use super::collections::{OpenCollections, checked};
 use super::layers::{RowLayer, RowView, RowWalk};
 use super::tables::{RowTable, part_cost};
-use crate::codec::{CorruptBytes, StoredParts, StoredRecord, StoredState, fingerprint, split_fingerprint};
+use crate::codec::{CorruptBytes, StoredParts, StoredRecord, StoredState, fingerprint, indexed_fingerprint, split_fingerprint};
 
 const ID_BYTES: usize = size_of::<u64>();
 
@@ -31,11 +33,10 @@ pub(crate) fn rows(view: RowView<'_>, parts: StoredParts) -> Result<RowWalk<'_>,
     view.range(RowTable::Parts, (Included(&parts.id.to_be_bytes()), Excluded(&parts.id.saturating_add(1).to_be_bytes())))
 }
 
-/// Decodes a record, and reads its parts if it is split.
+/// Decodes a record, and reads its parts if it is split. It must not be indexed.
 pub(crate) fn load(view: RowView<'_>, stored: &StoredRecord<'_>) -> Checked<Record> {
-    let StoredState::Split { head, parts, .. } = stored.state else { return Ok(stored.to_record()) };
-    let head = postcard::from_bytes(head).map_err(|_| CorruptBytes);
-    let Ok(mut record) = head.and_then(|state| StoredRecord { state, ..stored.clone() }.to_record()) else { return Ok(Err(CorruptBytes)) };
+    let Some(parts) = stored.parts() else { return Ok(stored.to_record()) };
+    let Ok(mut record) = stored.to_head() else { return Ok(Err(CorruptBytes)) };
     let mut sum = 0_u128;
     for row in rows(view, parts)? {
         let (name, value) = row?;
@@ -51,14 +52,19 @@ pub(crate) fn load(view: RowView<'_>, stored: &StoredRecord<'_>) -> Checked<Reco
 /// Unseals a row of `records`, checks its parts, and returns it with its fingerprint (E6).
 pub(crate) fn verify<'a>(
     view: RowView<'_>,
+    collections: &OpenCollections,
     key: DigestKey,
     row: &[u8],
     sealed: &'a [u8],
 ) -> Checked<(StoredRecord<'a>, Option<Fingerprint>)> {
     let Ok(stored) = StoredRecord::unseal(row, sealed) else { return Ok(Err(CorruptBytes)) };
-    let row_fingerprint = match stored.parts() {
-        None => Ok(fingerprint(key, row, sealed)),
-        Some(_) => load(view, &stored)?.map(|record| Some(split_fingerprint(key, row, &stored, &record))),
+    let row_fingerprint = match &stored.state {
+        StoredState::Split { .. } => load(view, &stored)?.map(|record| Some(split_fingerprint(key, row, &stored, &record))),
+        StoredState::Indexed { index, .. } => {
+            let verified = checked(index.verify(&index.pages_in(view)))?.inspect_err(|_| collections.mark_damaged(index.id));
+            verified.map(|()| indexed_fingerprint(key, row, &stored))
+        }
+        _ => Ok(fingerprint(key, row, sealed)),
     };
     Ok(row_fingerprint.map(|row_fingerprint| (stored, row_fingerprint)))
 }

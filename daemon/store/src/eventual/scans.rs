@@ -8,8 +8,8 @@ use isochrone_replica::{Entry, Sequence};
 
 use super::cache::{EntryHead, SweepFilter};
 use super::listing::{Listed, Listing, LogPage, Logged, Page};
+use super::lookup::StoredKey;
 use super::memory::BorrowedName;
-use super::parts;
 use super::tables::{RowTable, number_of};
 use super::write_set::RequestKey;
 use crate::codec::{StoredOperation, StoredRecord, name_row, parse_name_row, parse_record_row, record_row, slot_of_row, slot_range};
@@ -124,43 +124,59 @@ impl Store {
         bytes_max: usize,
         filter: Option<SweepFilter<'_>>,
     ) -> Result<Page, ReadError> {
-        let rows = self.scan_tables(slot, after, bytes_max)?;
+        let rows = self.scan_tables(slot, after, bytes_max, filter)?;
         Ok(joined(rows, self.shared.cache.scan(slot, after, bytes_max, filter)))
     }
 
-    fn scan_tables(&self, slot: Slot, after: Option<&(Namespace, Kind, Key)>, bytes_max: usize) -> Result<Page, ReadError> {
+    fn scan_tables(
+        &self,
+        slot: Slot,
+        after: Option<&(Namespace, Kind, Key)>,
+        bytes_max: usize,
+        filter: Option<SweepFilter<'_>>,
+    ) -> Result<Page, ReadError> {
         let (first, end) = slot_range(slot);
         let mut start = first.to_vec();
         if let Some((ns, kind, key)) = after {
             record_row(slot, ns, *kind, key.as_bytes(), &mut start);
         }
-        self.shared.read(|layers| {
-            let mut page = Page::default();
+        let (rows, next) = self.shared.read(|layers| {
+            let mut rows = Vec::new();
             let mut bytes = 0;
             let range = (Bound::Excluded(start.as_slice()), Bound::Excluded(end.as_slice()));
             for row in layers.range(RowTable::Records, range).map_err(|error| self.disk_error(&error))? {
                 let (name, sealed) = row.map_err(|error| self.disk_error(&error))?;
                 let Ok((_, ns, kind, key)) = parse_record_row(name.value()) else { continue };
-                let at = (ns.clone(), kind, key.clone());
-                let loaded = match StoredRecord::unseal(name.value(), sealed.value()) {
+                let found = match StoredRecord::unseal(name.value(), sealed.value()) {
+                    Ok(stored) if filter.is_some_and(|filter| is_spared_by(filter, &ns, &stored)) => continue,
                     Ok(stored) => {
-                        bytes += stored.parts().map_or(0, |parts| parts.cost as usize);
-                        parts::load(layers.view(None), &stored).map_err(|error| self.disk_error(&error))?
+                        bytes += stored.parts_cost() as usize;
+                        let key = StoredKey { slot, ns: &ns, kind, key: key.as_bytes() };
+                        self.open_row(key, layers.view(None), &stored).map_err(|error| self.disk_error(&error))?
                     }
                     Err(corrupt) => Err(corrupt),
                 };
-                match loaded {
-                    Ok(record) => page.entries.push(Entry { ns, kind, key, record }),
+                match found {
+                    Ok(found) => rows.push((ns.clone(), kind, key.clone(), found)),
                     Err(_) => drop(self.corrupt_record(&ns, kind, key.as_bytes())),
                 }
                 bytes += name.value().len() + sealed.value().len();
                 if bytes >= bytes_max {
-                    page.next = Some(at);
-                    break;
+                    return Ok((rows, Some((ns, kind, key))));
                 }
             }
-            Ok(page)
-        })
+            Ok((rows, None))
+        })?;
+        // A collection is read now, so that it does not hold up the committer.
+        let mut entries = Vec::with_capacity(rows.len());
+        for (ns, kind, key, found) in rows {
+            match found.into_whole() {
+                Ok(record) => entries.extend(record.map(|record| Entry { ns, kind, key, record })),
+                Err(ReadError::Corrupt { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Page { entries, next })
     }
 
     /// Returns up to `count_max` entries of the operation log after `after`, in order. A corrupt entry is skipped, counted and logged, and
@@ -191,6 +207,12 @@ impl Store {
             Ok(page)
         })
     }
+}
+
+/// Whether a sweep has nothing to do with an indexed collection, because it has not expired and nothing of it is wanted.
+fn is_spared_by(filter: SweepFilter<'_>, ns: &Namespace, stored: &StoredRecord<'_>) -> bool {
+    let is_newer = stored.index().is_some_and(|index| index.totals.earliest() > Some((filter.all_through)(ns)));
+    is_newer && stored.expires_at().is_none_or(|at| at > filter.now)
 }
 
 /// Merges a page from the tables with a later one from the cache, up to the last key that both cover.

@@ -1,13 +1,15 @@
 //! The state shared by readers and the committer.
 
+use std::borrow::Borrow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use isochrone_ident::{SLOTS, Slot, lock};
 
 use super::cache::Cache;
+use super::collections::OpenCollections;
 use super::digests::StoreDigests;
-use super::layers::RowLayers;
+use super::layers::{RowLayer, RowLayers};
 use super::lookup::IoThreads;
 use super::memory::MemoryTier;
 use super::meters::EventualMeters;
@@ -27,6 +29,7 @@ pub(crate) struct EventualShared {
     checkpoint_lock: Mutex<()>,
     pub(crate) memory: Arc<MemoryTier>,
     pub(crate) cache: Arc<Cache>,
+    pub(crate) collections: OpenCollections,
     pub(crate) digests: StoreDigests,
     /// Called with every change, once it is set.
     pub(crate) observer: OnceLock<Observer>,
@@ -40,6 +43,8 @@ pub(crate) struct EventualShared {
     pub(crate) reopen_wanted: AtomicBool,
     /// Whether a large record may be stored apart from its version and deadline.
     pub(crate) may_split: AtomicBool,
+    /// Whether a large collection may be indexed.
+    pub(crate) may_index: AtomicBool,
     /// Whether evictable keys are written to the cache, and not to the tables.
     pub(crate) may_cache: AtomicBool,
     /// Whether to migrate the tables' evictable keys even before the cache is used.
@@ -66,6 +71,7 @@ impl EventualShared {
             checkpoint_lock: Mutex::new(()),
             cache: Arc::new(Cache::new(options, Arc::clone(&memory), Arc::clone(&meters))),
             memory,
+            collections: OpenCollections::default(),
             digests: StoreDigests::new(),
             observer: OnceLock::new(),
             expiry_observer: OnceLock::new(),
@@ -75,6 +81,7 @@ impl EventualShared {
             medium,
             reopen_wanted: AtomicBool::new(false),
             may_split: AtomicBool::new(true),
+            may_index: AtomicBool::new(true),
             may_cache: AtomicBool::new(true),
             wants_migration: AtomicBool::new(false),
             wants_disk_space: AtomicBool::new(false),
@@ -116,10 +123,14 @@ impl EventualShared {
         lock(&self.checkpoint_lock)
     }
 
-    /// Makes a change to the `touched` keys visible, in the order that prevents stale cache fills (see [`super::memory`]).
-    pub(crate) fn make_visible(&self, touched: &[Changed], change: impl FnOnce(&mut RowLayers)) {
+    /// Makes a commit of the `touched` keys visible, in the order that prevents stale cache fills (see [`super::memory`]). `change` moves
+    /// its rows into the layers.
+    pub(crate) fn make_visible<B: Borrow<RowLayer>>(&self, touched: &[Changed], batch: B, change: impl FnOnce(&mut RowLayers, B)) {
         self.memory.begin(touched);
-        change(&mut self.layers_mut());
+        let mut layers = self.layers_mut();
+        self.collections.save_pages(&layers, batch.borrow());
+        change(&mut layers, batch);
+        drop(layers);
         self.memory.end(touched);
     }
 

@@ -33,7 +33,8 @@ pub(crate) enum RowTable {
     Facts,
     /// Slot -> sealed totals, and `ledger` -> the sealed totals of the whole store.
     Sums,
-    /// Id, name -> one part of a split record. Since cluster format 6.
+    /// Id, name -> one part of a split record, or one page of an indexed one. Id 0 lists the ids whose pages are to be removed. Since cluster
+    /// format 6.
     Parts,
 }
 

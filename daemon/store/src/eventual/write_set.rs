@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Namespace, Slot, Version, WallMicros};
-use isochrone_replica::internal::{ObjectChanges, is_removal, sets_deadline};
+use isochrone_replica::internal::{ObjectChanges, is_delete, is_removal, sets_deadline};
 use isochrone_replica::{Causes, Change, Delta, Entry, Record, Sequence, Stamp, State, TypedLimits, Upkeep};
 use serde::Serialize;
 
@@ -184,6 +184,11 @@ impl Write {
             Self::Change { change: Change::UpdateMap { set, add, .. }, .. } => set.is_empty() && add.is_empty(),
             Self::Change { .. } => false,
         }
+    }
+
+    /// Whether the write is a `DEL`.
+    pub(crate) fn deletes(&self) -> bool {
+        matches!(self, Self::Merge(record) if is_delete(record))
     }
 
     /// Whether the write ends with an `EXPIRE`.

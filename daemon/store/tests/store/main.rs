@@ -3,8 +3,10 @@
 mod cache;
 mod cache_files;
 mod cache_replica;
+mod collections;
 mod digests;
 mod direct_writes;
+mod journals;
 mod lookups;
 mod migration;
 mod parts;

@@ -71,6 +71,12 @@ impl EntryHead {
         self.oldest.is_some() && self.value_bytes == 0
     }
 
+    /// That of a large collection, which is not encoded to find its length.
+    pub(super) fn estimated(record: &Record) -> Self {
+        let value_bytes = u32::try_from(record.bytes()).unwrap_or(u32::MAX);
+        Self { version: record.version, is_live: true, expires_at: record.expires_at(), value_bytes, oldest: None }
+    }
+
     pub(crate) fn of(stored: &StoredRecord<'_>) -> Self {
         let value_bytes = u32::try_from(stored.value_bytes()).unwrap_or(u32::MAX);
         Self { version: stored.version, is_live: stored.is_live(), expires_at: stored.expires_at(), value_bytes, oldest: None }

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use isochrone_ident::{Hlc, Kind, Slot, Version, WallMicros};
-use isochrone_replica::internal::{evicted_through, lacks_bytes, oldest_write};
+use isochrone_replica::internal::{evicted_through, is_large_collection, lacks_bytes, oldest_write};
 use isochrone_replica::{Live, Record, State, is_object_version};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -31,6 +31,8 @@ const EARLY_USES_MAX: usize = 512;
 const STORED_BYTES: usize = 64;
 const HEAD_BYTES: usize = 48;
 const PLACEHOLDER_BYTES_MAX: usize = 40;
+/// No large collection costs less.
+const COLLECTION_COST_MIN: u32 = 12 << 10;
 /// The deadline of an entry that does not expire.
 pub(super) const NEVER: u32 = u32::MAX;
 
@@ -184,7 +186,7 @@ pub(super) struct SlotEntries {
     tags: Vec<u16>,
     states: Vec<EntryState>,
     arena: CopyArena,
-    /// The next commit kills these, or touches them.
+    /// The next commit kills these, touches them, or adds to their journals.
     outdated: Vec<OutdatedRecord>,
     /// The entries before this position are sorted by name.
     sorted: usize,
@@ -312,6 +314,7 @@ impl SlotEntries {
     pub(super) fn head_at(&self, position: usize) -> Option<EntryHead> {
         match self.flushed_at(position) {
             Some(flushed) => Some(flushed.head),
+            None if self.is_collection_at(position) => Some(EntryHead::estimated(&self.copy_at(position)?)),
             None => Some(EntryHead::of(&StoredRecord::of(&self.copy_at(position)?, None))),
         }
     }
@@ -370,6 +373,15 @@ impl SlotEntries {
 
     pub(super) fn tags(&self) -> &[u16] {
         &self.tags
+    }
+
+    /// Whether the entry is a dirty [large collection](is_large_collection) that exists.
+    #[inline]
+    pub(super) fn is_collection_at(&self, position: usize) -> bool {
+        let state = &self.states[position];
+        state.cost >= COLLECTION_COST_MIN
+            && !state.flags.has(EntryFlags::DELETED)
+            && self.copy_at(position).as_ref().is_some_and(is_large_collection)
     }
 
     pub(super) fn is_value_at(&self, position: usize) -> bool {
@@ -547,6 +559,7 @@ impl SlotEntries {
 
     /// Adds an entry to the usage, or subtracts it.
     fn count(&mut self, position: usize, apply: impl Fn(u64, u64) -> u64) {
+        let is_collection = self.is_collection_at(position);
         let state = &self.states[position];
         let usage = &mut self.usage;
         usage.keys = apply(usage.keys, 1);
@@ -571,6 +584,9 @@ impl SlotEntries {
             (false, false) => &mut usage.dirty_bytes,
         };
         *memory = apply(*memory, memory_bytes);
+        if is_collection && !is_memory_only {
+            usage.collection_bytes = apply(usage.collection_bytes, memory_bytes);
+        }
         if !is_flushed {
             usage.unwritten_cost = apply(usage.unwritten_cost, state.cost.into());
         }

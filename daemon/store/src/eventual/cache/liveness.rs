@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Included, Unbounded};
 
 use super::block::{FileId, Location};
+use super::journal::JournalRows;
 use super::touch::TouchRows;
 use crate::codec::{seal, unseal};
 use crate::eventual::layers::{RowLayer, RowLayers};
@@ -27,6 +28,7 @@ pub(super) struct LiveBits {
     /// The chunks that have changed since the last WAL frame.
     unsaved: BTreeSet<ChunkId>,
     pub(super) touches: TouchRows,
+    pub(super) journals: JournalRows,
 }
 
 const fn chunk_of(at: Location) -> ChunkId {
@@ -68,6 +70,7 @@ impl LiveBits {
         }
         let (touches, corrupt) = TouchRows::read(layers, |id| bits.is_live(Location::of(id)))?;
         bits.touches = touches;
+        bits.journals = JournalRows::read(layers, |id| bits.is_live(Location::of(id)))?;
         for id in corrupt {
             is_damaged |= bits.set(Location::of(id), false);
         }
@@ -88,6 +91,7 @@ impl LiveBits {
     pub(super) fn set(&mut self, at: Location, is_live: bool) -> bool {
         if !is_live {
             self.touches.remove(at.id());
+            self.journals.remove(at.id());
         }
         let chunk = self.chunks.entry(chunk_of(at)).or_default();
         let before = *chunk;
@@ -114,7 +118,7 @@ impl LiveBits {
     }
 
     pub(super) fn is_saved(&self) -> bool {
-        self.unsaved.is_empty() && self.touches.is_saved()
+        self.unsaved.is_empty() && self.touches.is_saved() && self.journals.is_saved()
     }
 
     /// Adds the rows that have changed to `rows`, as they will be once `planned` is applied too.
@@ -125,6 +129,11 @@ impl LiveBits {
             set_bit(changed.entry(chunk_of(at)).or_insert_with_key(|id| current(*id)), at, is_live);
         }
         self.touches.write_rows(rows);
+        self.journals.write_rows(rows);
+        for (killed, _) in planned.iter().filter(|(_, is_live)| !is_live) {
+            self.touches.write_removal(killed.id(), rows);
+            self.journals.write_removal(killed.id(), rows);
+        }
         let mut sealed = Vec::new();
         for (id, chunk) in changed {
             let name = row_of(PREFIX, id);
@@ -140,6 +149,7 @@ impl LiveBits {
     pub(super) fn mark_saved(&mut self) {
         self.unsaved.clear();
         self.touches.mark_saved();
+        self.journals.mark_saved();
     }
 }
 

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Every key is in memory, so listings, eviction and expiry read no file. Data that may be lost need not wait for the disk, and a key
-//! that keeps changing is not written to it.
+//! that keeps changing is not written to it. A large collection is written once, and then has a [journal](journal).
 //!
 //! This module has what readers and writers use. They insert and replace entries under the lock of their slot. Everything else is done by
 //! the committer's [`CacheKeeper`].
@@ -24,6 +24,7 @@ mod directory;
 mod entries;
 mod files;
 mod host;
+mod journal;
 mod keeper;
 mod key_order;
 mod liveness;
@@ -45,8 +46,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use isochrone_ident::{Namespace, SLOTS, Slot, Version, lock};
-use isochrone_replica::internal::{evicted_through, evicts_edits, replaces};
+use isochrone_ident::{Key, Namespace, SLOTS, Slot, Version, lock};
+use isochrone_replica::internal::{evicted_through, evicts_edits, is_large_collection, memory_bytes, replaces};
 use isochrone_replica::{Live, Record, State, is_object_version};
 use tokio::time::Instant;
 
@@ -199,15 +200,31 @@ impl Cache {
         self.memory_bytes_max / 4 * 3
     }
 
-    fn dirty_bytes_max(&self, usage: &CacheUsage) -> u64 {
+    /// The memory for values, whether they are dirty or in the memory tier.
+    fn value_bytes_max(&self, usage: &CacheUsage) -> u64 {
         let record_bytes = usage.tombstone_bytes + self.spill_index.memory_bytes();
-        self.memory_bytes_max.saturating_sub(usage.resident_bytes() + record_bytes + self.memory.withheld()) / 100 * self.write_back_percent
+        self.memory_bytes_max.saturating_sub(usage.resident_bytes() + record_bytes + self.memory.withheld())
+    }
+
+    /// The limit of the dirty entries other than large collections.
+    fn dirty_bytes_max(&self, usage: &CacheUsage) -> u64 {
+        self.value_bytes_max(usage).saturating_sub(usage.collection_bytes) / 100 * self.write_back_percent
+    }
+
+    /// A large collection must be in memory to be written, so they may take most of it.
+    fn collection_bytes_max(&self, usage: &CacheUsage) -> u64 {
+        self.value_bytes_max(usage) / 8 * 7
+    }
+
+    fn are_collections_too_large(&self) -> bool {
+        let usage = self.usage();
+        usage.collection_bytes > self.collection_bytes_max(&usage)
     }
 
     /// Whether entries must be flushed to admit new ones.
     fn is_memory_low(&self) -> bool {
         let usage = self.usage();
-        usage.dirty_bytes > self.dirty_bytes_max(&usage) / 8 * 7
+        usage.plain_dirty_bytes() > self.dirty_bytes_max(&usage) / 8 * 7 || usage.collection_bytes > self.collection_bytes_max(&usage)
     }
 
     /// Takes the cache's memory from the memory tier's budget.
@@ -270,12 +287,27 @@ impl Cache {
         self.is_open.load(Ordering::Relaxed) && self.pending.len() > BACKLOG_MAX
     }
 
-    /// Whether a direct write of this size is accepted.
-    pub(crate) fn has_capacity_for(&self, bytes: u64) -> bool {
+    /// Whether a direct write of these keys and records is accepted.
+    pub(crate) fn has_capacity_for<'r>(&self, writes: impl IntoIterator<Item = (&'r Key, &'r Record)>) -> bool {
         let usage = self.usage();
+        let mut cost = 0;
+        let mut bytes = 0;
+        for (key, record) in writes {
+            let record_bytes = (key.as_bytes().len() + record.bytes()) as u64;
+            cost += record_bytes;
+            if !is_large_collection(record) {
+                bytes += record_bytes;
+            } else if memory_bytes(record) as u64 > self.collection_bytes_max(&usage)
+                || usage.collection_bytes > self.value_bytes_max(&usage)
+            {
+                return false;
+            }
+        }
         let dirty_bytes_max = self.dirty_bytes_max(&usage);
-        bytes <= (self.budget_bytes / 2).min(dirty_bytes_max / 8)
-            && usage.dirty_bytes + bytes <= dirty_bytes_max
+        cost <= self.budget_bytes / 2
+            && dirty_bytes_max > 0
+            && bytes <= dirty_bytes_max / 8
+            && usage.plain_dirty_bytes() + bytes <= dirty_bytes_max
             && self.is_open.load(Ordering::Relaxed)
             && self.pending.len() < PENDING_MAX
     }

@@ -126,6 +126,13 @@ impl TouchRows {
         }
     }
 
+    /// Removes the row of a record that the same frame kills.
+    pub(super) fn write_removal(&self, id: RecordId, rows: &mut RowLayer) {
+        if self.touched.contains(&id) {
+            rows.remove(RowTable::Facts, &row_of(PREFIX, id));
+        }
+    }
+
     pub(super) fn mark_saved(&mut self) {
         self.unsaved.clear();
     }

@@ -26,6 +26,8 @@ pub(crate) struct CacheUsage {
     pub(crate) condemned_cost: u64,
     /// The part of `cost` that strings without their bytes take.
     pub(crate) remote_cost: u64,
+    /// The part of `dirty_bytes` that large collections take.
+    pub(crate) collection_bytes: u64,
 }
 
 impl CacheUsage {
@@ -38,11 +40,16 @@ impl CacheUsage {
         self.index_bytes + self.memory_only_bytes
     }
 
+    /// The memory of the dirty entries other than large collections.
+    pub(super) const fn plain_dirty_bytes(&self) -> u64 {
+        self.dirty_bytes.saturating_sub(self.collection_bytes)
+    }
+
     pub(crate) const fn memory_bytes(&self) -> u64 {
         self.resident_bytes() + self.dirty_bytes + self.tombstone_bytes
     }
 
-    const fn fields(self) -> [u64; 12] {
+    const fn fields(self) -> [u64; 13] {
         let Self {
             keys,
             cost,
@@ -56,6 +63,7 @@ impl CacheUsage {
             tombstone_bytes,
             condemned_cost,
             remote_cost,
+            collection_bytes,
         } = self;
         [
             keys,
@@ -70,13 +78,14 @@ impl CacheUsage {
             tombstone_bytes,
             condemned_cost,
             remote_cost,
+            collection_bytes,
         ]
     }
 }
 
 /// The sum of all slots' usage.
 #[derive(Default)]
-pub(super) struct UsageTotals([AtomicU64; 12]);
+pub(super) struct UsageTotals([AtomicU64; 13]);
 
 impl UsageTotals {
     pub(super) fn get(&self) -> CacheUsage {
@@ -93,6 +102,7 @@ impl UsageTotals {
             tombstone_bytes,
             condemned_cost,
             remote_cost,
+            collection_bytes,
         ] = self.0.each_ref().map(|total| total.load(Ordering::Relaxed));
         CacheUsage {
             keys,
@@ -107,6 +117,7 @@ impl UsageTotals {
             tombstone_bytes,
             condemned_cost,
             remote_cost,
+            collection_bytes,
         }
     }
 

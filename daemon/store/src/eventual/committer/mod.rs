@@ -287,7 +287,7 @@ impl EventualCommitter {
             return;
         }
         self.register_at = None;
-        let (mut claimed, mut facts) = self.keeper.claim_pending(self.shared.may_split.load(Ordering::Acquire));
+        let (mut claimed, mut facts) = self.keeper.claim_pending(self.allowed_formats());
         self.register_delay = if BUSY_WRITES.contains(&claimed.len()) { BUSY_REGISTER_DELAY } else { REGISTER_DELAY };
         if let Some(registrar) = self.shared.registrar.get().filter(|_| !claimed.is_empty()) {
             facts.extend(registrar.facts());
@@ -369,6 +369,14 @@ impl EventualCommitter {
             && !self.is_closing
     }
 
+    fn allowed_formats(&self) -> AllowedFormats {
+        AllowedFormats {
+            may_cache: self.shared.may_cache.load(Ordering::Acquire),
+            may_split: self.shared.may_split.load(Ordering::Acquire),
+            may_index: self.shared.may_index.load(Ordering::Acquire),
+        }
+    }
+
     async fn try_commit(&mut self, batch: &CommitBatch, sync: bool) -> Result<(Vec<AppliedJob>, Option<Sequence>), StorageFailure> {
         let jobs = &batch.jobs;
         self.checkpoints.poll().await.map_err(StorageFailure::Fatal)?;
@@ -381,10 +389,7 @@ impl EventualCommitter {
             trim_through: Sequence(self.shared.trim_through.load(Ordering::Acquire)),
             now: (self.shared.wall)(),
             should_migrate: self.should_migrate(),
-            formats: AllowedFormats {
-                may_cache: self.shared.may_cache.load(Ordering::Acquire),
-                may_split: self.shared.may_split.load(Ordering::Acquire),
-            },
+            formats: self.allowed_formats(),
         };
         let sync = sync || inputs.should_migrate || jobs.iter().any(CommitJob::wants_sync) || self.is_sync_due();
         for placed in jobs.iter().flat_map(CommitJob::entries).filter(|placed| !placed.evictable || !inputs.formats.may_cache) {
@@ -469,7 +474,7 @@ impl EventualCommitter {
         self.shared.cache.spill_index.apply(&spilled);
         self.keeper.install(&staged, persisted != BatchPersistence::Unsynced, || {
             if has_changed {
-                self.shared.make_visible(&touched, |layers| layers.fresh.absorb(batch));
+                self.shared.make_visible(&touched, batch, |layers, batch| layers.fresh.absorb(batch));
             }
         });
         for (name, record) in decoded.iter().filter_map(|(row, record)| Some((BorrowedName::of_row(row)?, record))) {

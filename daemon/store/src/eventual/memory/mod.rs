@@ -34,6 +34,7 @@ use foldhash::SharedSeed;
 use foldhash::quality::SeedableRandomState;
 use isochrone_ident::{Slot, lock};
 use isochrone_replica::Record;
+use isochrone_replica::internal::is_large_collection;
 
 use super::cached_read::{PrefetchList, touch};
 use super::write_set::Changed;
@@ -169,6 +170,11 @@ impl MemoryTier {
         self.evict_to_budget();
     }
 
+    /// Takes back a part of what is lent, for a record that moves here.
+    pub(crate) fn repay(&self, bytes: u64) {
+        let _ = self.lent.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |lent| Some(lent.saturating_sub(bytes)));
+    }
+
     /// Limits cached and dirty values to `bytes`, beside `key_bytes` of keys, and evicts as needed.
     pub(crate) fn limit_values(&self, bytes: u64, key_bytes: u64) {
         self.withheld.store(self.bytes_max.saturating_sub(key_bytes).saturating_sub(bytes), Ordering::Relaxed);
@@ -185,22 +191,28 @@ impl MemoryTier {
         FillTicket { hash, commits: self.lock(stripe_of(hash)).commits }
     }
 
-    /// Caches what was read under `ticket`, unless a commit intervened. Skips records larger than an eighth of the budget.
+    /// Caches what was read under `ticket`, unless a commit intervened. Skips records larger than an eighth of the budget. A large
+    /// collection may take nearly all that is left, because each command on it would otherwise decode it.
     pub(crate) fn fill(&self, ticket: FillTicket, name: BorrowedName<'_>, record: Option<&Record>) {
         let mut stripe = self.lock(stripe_of(ticket.hash));
         if stripe.committing > 0 || stripe.commits != ticket.commits {
             return;
         }
         self.remove_copy(&mut stripe, name, ticket.hash);
-        let bytes_max = usize::try_from(self.bytes_max / 8).unwrap_or(usize::MAX);
+        let bytes_max = if record.is_some_and(is_large_collection) { self.available_bytes() / 8 * 7 } else { self.bytes_max / 8 };
+        let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let bytes = stripe.copies.put(name, record, bytes_max, ticket.hash, &self.hasher);
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         drop(stripe);
         self.evict_to_budget();
     }
 
+    fn available_bytes(&self) -> u64 {
+        self.bytes_max.saturating_sub(self.lent.load(Ordering::Relaxed)).saturating_sub(self.withheld())
+    }
+
     fn evict_to_budget(&self) {
-        while self.bytes() > self.bytes_max.saturating_sub(self.lent.load(Ordering::Relaxed)).saturating_sub(self.withheld()) {
+        while self.bytes() > self.available_bytes() {
             let mut stripe = self.lock(self.next_stripe.fetch_add(1, Ordering::Relaxed) % STRIPES);
             let evicted = stripe.copies.evict_one(&self.hasher);
             self.bytes.fetch_sub(evicted as u64, Ordering::Relaxed);

@@ -6,6 +6,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use isochrone_ident::{Key, Kind, Namespace, Slot, Version, WallMicros};
 use isochrone_replica::{Record, Sequence};
 
+use super::rows::HeldRecord;
 use super::{CLEANUP_ROWS_MAX, CommitWork};
 use crate::codec::{parse_record_row, record_row, slot_range};
 
@@ -29,8 +30,12 @@ impl CommitWork<'_> {
     pub(crate) fn replace(&mut self, placed: &Placed, expected: &Record) -> Result<bool, redb::Error> {
         self.set_row(placed);
         let Write::Merge(record) = &placed.write else { return Ok(false) };
-        let Some(held) = self.inspect_row(|_| true)?.filter(|held| held.record.as_ref() == Some(expected)) else { return Ok(false) };
-        self.put(placed, record, Some(&held));
+        let is_expected = |held: &HeldRecord| match &held.record {
+            Some(record) => record == expected,
+            None => held.indexed.is_some() && held.version() == Some(expected.version),
+        };
+        let Some(held) = self.inspect_row(|_| true)?.filter(is_expected) else { return Ok(false) };
+        self.put(placed, record, Some(&held), None);
         Ok(true)
     }
 
@@ -71,12 +76,13 @@ impl CommitWork<'_> {
     }
 
     /// Evicts the oldest evictable rows while their budget is exceeded (E11), trims the operation log, and drops expired or excess
-    /// responses. Each step is bounded. Returns whether work remains.
+    /// responses and the pages of discarded collections. Each step is bounded. Returns whether work remains.
     pub(crate) fn clean_up(&mut self, trim_through: Sequence, now: WallMicros) -> Result<bool, redb::Error> {
         let evicting = self.evict()?;
         let trimming = self.trim(trim_through)?;
         let expiring = self.expire_responses(now)?;
-        Ok(evicting || trimming || expiring)
+        let discarding = self.remove_discarded_pages()?;
+        Ok(evicting || trimming || expiring || discarding)
     }
 
     /// The tables have evictable rows only until they are migrated. They are evicted before any entry of the cache.

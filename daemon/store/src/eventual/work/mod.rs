@@ -3,6 +3,7 @@
 
 mod cached;
 mod cleanup;
+mod indexed;
 mod plan;
 mod responses;
 mod rows;
@@ -10,10 +11,12 @@ mod spilled;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use self::indexed::DiscardProgress;
 pub(crate) use self::spilled::RecordToSpill;
 use self::spilled::SpillProgress;
 use super::cache::spilled_rows::{IndexChange, SpillTotals};
 use super::cache::{Cache, PendingFacts, StagedChanges};
+use super::collections::OpenCollections;
 use super::digests::{BucketDifference, DigestCounting};
 use super::layers::{RowLayer, RowLayers, RowView};
 use super::memory::MemoryTier;
@@ -52,6 +55,8 @@ pub(crate) struct AllowedFormats {
     pub(crate) may_cache: bool,
     /// Whether large durable records are split.
     pub(crate) may_split: bool,
+    /// Whether large collections are indexed if they are durable, and have journals if they are evictable.
+    pub(crate) may_index: bool,
 }
 
 /// The split records that a commit has written, other than plain values, by row key. They go to the memory tier, so that the next write
@@ -66,6 +71,7 @@ pub(crate) struct CommitWork<'t> {
     fronts: TableFronts,
     slots: &'t SlotLedger,
     memory: &'t MemoryTier,
+    collections: &'t OpenCollections,
     decoded: DecodedRecords,
     changed_slots: BTreeMap<Slot, SlotTotals>,
     /// The last value of each changed fact. They are written once, at the end.
@@ -98,6 +104,7 @@ pub(crate) struct TableFronts {
     /// The last row that the migration has examined, or `None` once it is complete.
     migrated: Option<Vec<u8>>,
     spill: SpillProgress,
+    discarded: DiscardProgress,
 }
 
 /// The committer's state between commits.
@@ -159,6 +166,7 @@ impl<'t> CommitWork<'t> {
             fronts: state.fronts.clone(),
             slots: &state.slots,
             memory: &shared.memory,
+            collections: &shared.collections,
             decoded: DecodedRecords::new(),
             changed_slots: BTreeMap::new(),
             changed_facts: BTreeMap::new(),
@@ -270,9 +278,7 @@ impl<'t> CommitWork<'t> {
         if !placed.write.sets_deadline() {
             return Ok(false);
         }
-        let Some(cost) = self.replaced_cost()? else { return Ok(false) };
-        let replaced = if placed.write.replaces() { cost } else { record_cost(&self.row, 0) };
-        Ok(estimate(placed) <= replaced + DEADLINE_BYTES_MAX)
+        Ok(self.replaced_cost(&placed.write)?.is_some_and(|replaced| estimate(placed) <= replaced + DEADLINE_BYTES_MAX))
     }
 
     fn full(&self, why: &str) -> WriteError {
@@ -287,17 +293,26 @@ impl<'t> CommitWork<'t> {
         for placed in set.entries.iter().filter(|placed| !placed.evictable && placed.write.replaces()) {
             self.set_row(placed);
             if seen.insert(self.row.clone()) {
-                bytes += self.replaced_cost()?.unwrap_or(0);
+                bytes += self.replaced_cost(&placed.write)?.unwrap_or(0);
             }
         }
         Ok(bytes)
     }
 
-    /// The size of the record at `self.row`, for comparison with an [`estimate`]. Neither includes the overhead of parts.
-    fn replaced_cost(&self) -> Result<Option<u64>, redb::Error> {
+    /// How much of the record at `self.row` a write replaces, for comparison with an [`estimate`]. Neither includes the overhead of parts.
+    fn replaced_cost(&self, write: &Write) -> Result<Option<u64>, redb::Error> {
         let Some(sealed) = self.view().get(RowTable::Records, &self.row)? else { return Ok(None) };
-        let split = StoredRecord::unseal(&self.row, sealed.value()).ok().filter(|stored| stored.parts().is_some());
-        Ok(Some(record_cost(&self.row, split.map_or(sealed.value().len(), |stored| stored.value_bytes() as usize))))
+        let is_edit_of = |stored: &StoredRecord<'_>| {
+            let is_object = matches!(write, Write::Merge(record) if record.as_object().is_some());
+            is_object && stored.index().is_some() && (write.bytes() as u64) < stored.value_bytes()
+        };
+        let bytes = match StoredRecord::unseal(&self.row, sealed.value()) {
+            _ if !write.replaces() => 0,
+            Ok(stored) if is_edit_of(&stored) => 0,
+            Ok(stored) if stored.parts_cost() > 0 => stored.value_bytes() as usize,
+            _ => sealed.value().len(),
+        };
+        Ok(Some(record_cost(&self.row, bytes)))
     }
 
     /// Sets `self.row` to the row key of `placed`.

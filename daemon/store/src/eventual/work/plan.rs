@@ -1,4 +1,5 @@
-//! Plans every entry of a write set before anything is written, so that the set can still be rejected as a whole.
+//! Plans the typed entries of a write set before anything is written, so that the set can still be rejected as a whole. A write of a value
+//! is never rejected, and is planned when its turn comes.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -11,6 +12,7 @@ use isochrone_replica::{Applied, Causes, Change, ChangeRefused, Conflict, Delta,
 use super::CommitWork;
 use super::rows::HeldRecord;
 use crate::codec::{StoredOperation, encode};
+use crate::eventual::collections::CollectionUpdate;
 use crate::eventual::write_set::{Outcome, Placed, Write, WriteSet};
 
 /// The plan for one entry.
@@ -19,10 +21,12 @@ pub(super) struct EntryPlan<'s> {
     /// Whether an earlier entry in the set writes the same key, in which case `held` must be looked up again.
     follows: bool,
     verdict: EntryVerdict<'s>,
+    /// The pages that change, if the key is an indexed collection and stays one.
+    update: Option<CollectionUpdate>,
 }
 
 #[allow(clippy::large_enum_variant, reason = "one at a time, on the committer's stack")]
-enum EntryVerdict<'s> {
+pub(super) enum EntryVerdict<'s> {
     /// The stored record already includes the write.
     Keep,
     /// An earlier write is missing (E2).
@@ -36,7 +40,7 @@ enum EntryVerdict<'s> {
 }
 
 /// What the replicas need of a write.
-enum Replicated {
+pub(super) enum Replicated {
     State,
     /// An eviction has taken edits, which is logged even if a peer sent the write (C2).
     EvictedEdits,
@@ -66,44 +70,86 @@ impl<'s> EntryVerdict<'s> {
 type PlanOverlay = BTreeMap<Vec<u8>, Record>;
 
 impl CommitWork<'_> {
-    /// Plans every entry of a set, or rejects the whole set.
-    pub(super) fn plan<'s>(&mut self, set: &'s WriteSet) -> Result<Result<Vec<EntryPlan<'s>>, ChangeRefused>, redb::Error> {
+    /// Plans every typed entry of a set, or rejects the whole set.
+    pub(super) fn plan<'s>(&mut self, set: &'s WriteSet) -> Result<Result<Vec<Option<EntryPlan<'s>>>, ChangeRefused>, redb::Error> {
         let mut overlay = PlanOverlay::new();
         let mut plans = Vec::with_capacity(set.entries.len());
         // Strictly sorted entries cannot contain a key twice.
         let may_repeat = !set.entries.is_sorted_by(|one, next| (one.slot, one.kind, &one.key) < (next.slot, next.kind, &next.key));
         for placed in &set.entries {
-            let plan = match self.plan_one(placed, &overlay)? {
+            if placed.kind == Kind::Value && !matches!(placed.write, Write::Change { .. }) {
+                plans.push(None);
+                continue;
+            }
+            let plan = match self.plan_typed(placed, &overlay)? {
                 Ok(plan) => plan,
                 Err(refused) => return Ok(Err(refused)),
             };
             if may_repeat && let EntryVerdict::Put { record, .. } = &plan.verdict {
                 overlay.insert(self.row.clone(), record.as_ref().clone());
             }
-            plans.push(plan);
+            plans.push(Some(plan));
         }
         Ok(Ok(plans))
     }
 
-    fn plan_one<'s>(&mut self, placed: &'s Placed, overlay: &PlanOverlay) -> Result<Result<EntryPlan<'s>, ChangeRefused>, redb::Error> {
+    fn plan_typed<'s>(&mut self, placed: &'s Placed, overlay: &PlanOverlay) -> Result<Result<EntryPlan<'s>, ChangeRefused>, redb::Error> {
         self.set_row(placed);
-        if let Some(earlier) = overlay.get(&self.row) {
-            return Ok(decide(placed, Some(earlier)).map(|verdict| EntryPlan { held: None, follows: true, verdict }));
-        }
-        let mut held = self.inspect_row(|version| decide_by_version(placed, version).is_none())?;
-        if held.is_none() && placed.evictable {
-            held = self.held_spilled()?;
-        }
-        let verdict = match held.as_ref().and_then(|held| decide_by_version(placed, held.version()?)) {
-            Some(verdict) => Ok(verdict),
-            None => decide(placed, held.as_ref().and_then(|held| held.record.as_ref())),
+        let earlier = overlay.get(&self.row);
+        let held = if earlier.is_some() { None } else { self.held_for(placed)? };
+        let record = earlier.or(held.as_ref().and_then(|held| held.record.as_ref()));
+        let verdict = match &placed.write {
+            Write::Change { change: asked, stamp, limits, causes } => {
+                change(placed.kind, asked, *stamp, limits, record).map(|verdict| verdict.caused_by(record, causes.as_ref()))
+            }
+            _ => Ok(decide(placed, record)),
         };
-        Ok(verdict.map(|verdict| EntryPlan { held, follows: false, verdict }))
+        Ok(verdict.map(|verdict| EntryPlan { held, follows: earlier.is_some(), verdict, update: None }))
     }
 
-    /// Executes the plan for one entry.
-    pub(super) fn execute_plan(&mut self, placed: &Placed, plan: EntryPlan<'_>, set: &WriteSet) -> Result<Outcome, redb::Error> {
+    fn plan_value<'s>(&self, placed: &'s Placed, is_local: bool) -> Result<EntryPlan<'s>, redb::Error> {
+        let mut held = self.held_for(placed)?;
+        let mut planned = held.as_ref().and_then(|held| Some((decide_by_version(placed, held.version()?)?, None)));
+        if planned.is_none()
+            && let Some(held) = &mut held
+            && let Some((index, head)) = held.indexed.as_deref()
+        {
+            if held.before.is_some() {
+                planned = self.plan_indexed(placed, index, head)?.ok();
+            }
+            if planned.is_none() {
+                self.collections.mark_damaged(index.id);
+                held.mark_corrupt();
+                // An edit has only the elements that it changes, and must not take the place of the others.
+                let is_edit =
+                    is_local && matches!(&placed.write, Write::Merge(record) if record.as_object().is_some() && !placed.write.deletes());
+                planned = is_edit.then_some((EntryVerdict::Gap, None));
+            }
+        }
+        let (verdict, update) = planned.unwrap_or_else(|| (decide(placed, held.as_ref().and_then(|held| held.record.as_ref())), None));
+        Ok(EntryPlan { held, follows: false, verdict, update })
+    }
+
+    /// The record at `self.row`, decoded if the write needs that.
+    fn held_for(&self, placed: &Placed) -> Result<Option<HeldRecord>, redb::Error> {
+        match self.inspect_row(|version| decide_by_version(placed, version).is_none())? {
+            None if placed.evictable => self.held_spilled(),
+            held => Ok(held),
+        }
+    }
+
+    /// Executes one entry.
+    pub(super) fn execute_plan<'s>(
+        &mut self,
+        placed: &'s Placed,
+        plan: Option<EntryPlan<'s>>,
+        set: &WriteSet,
+    ) -> Result<Outcome, redb::Error> {
         self.set_row(placed);
+        let plan = match plan {
+            Some(plan) => plan,
+            None => self.plan_value(placed, set.log)?,
+        };
         let held = if plan.follows { self.held()? } else { plan.held };
         let before = held.as_ref().and_then(|held| held.before);
         let after = before.map(|before| before.version).unwrap_or_default();
@@ -113,9 +159,9 @@ impl CommitWork<'_> {
                 match &held {
                     // The daemon may have become a replica of a write that it had spilled.
                     Some(held @ HeldRecord { is_spilled: true, record: Some(record), .. }) if oldest_write(record).is_some() => {
-                        self.put(placed, record, Some(held))
+                        self.put(placed, record, Some(held), None)
                     }
-                    Some(held) => self.split_if_whole(placed, held),
+                    Some(held) => self.update_layout(placed, held),
                     None => {}
                 }
                 Ok(kept)
@@ -128,7 +174,7 @@ impl CommitWork<'_> {
             }
             EntryVerdict::Put { record, replicated } => {
                 self.report_if_corrupt(held.as_ref(), placed);
-                self.put(placed, &record, held.as_ref());
+                self.put(placed, &record, held.as_ref(), plan.update);
                 let delta = match &replicated {
                     Replicated::State | Replicated::EvictedEdits => None,
                     Replicated::Delta(delta) | Replicated::DeltaAndState(delta) => Some(encode(delta)),
@@ -176,9 +222,9 @@ fn decide_by_version(placed: &Placed, held: Version) -> Option<EntryVerdict<'_>>
     }
 }
 
-/// Plans one entry. `held` is the stored record, or `None` if that is absent or corrupt.
-fn decide<'s>(placed: &'s Placed, held: Option<&Record>) -> Result<EntryVerdict<'s>, ChangeRefused> {
-    let verdict = match &placed.write {
+/// Plans an entry other than a client's change. `held` is the stored record, or `None` if that is absent or corrupt.
+pub(super) fn decide<'s>(placed: &'s Placed, held: Option<&Record>) -> EntryVerdict<'s> {
+    match &placed.write {
         Write::Merge(record) if record.kind() != placed.kind => EntryVerdict::Contradicts(Conflict(record.version)),
         Write::Merge(record) => held.map_or_else(|| EntryVerdict::put_unchanged(record), |held| merge(record.clone(), held)),
         Write::Apply { version, delta, .. } if delta.kind() != placed.kind => EntryVerdict::Contradicts(Conflict(*version)),
@@ -191,12 +237,8 @@ fn decide<'s>(placed: &'s Placed, held: Option<&Record>) -> Result<EntryVerdict<
         Write::Apply { delta, .. } if placed.evictable && lacks_base(held, delta) => EntryVerdict::Gap,
         Write::Apply { version, delta, causes } => apply(*version, delta, held).caused_by(held, causes.as_ref()),
         Write::Prune(upkeep) => prune(*upkeep, held).caused_by(held, None),
-        Write::Change { change: asked, stamp, limits, causes } => {
-            let verdict = change(placed.kind, asked, *stamp, limits, held)?;
-            return Ok(verdict.caused_by(held, causes.as_ref()));
-        }
-    };
-    Ok(verdict)
+        Write::Change { stamp, .. } => EntryVerdict::Contradicts(Conflict(stamp.version)),
+    }
 }
 
 /// Merges a record into the stored one (E4, E8).

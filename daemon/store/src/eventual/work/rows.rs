@@ -5,8 +5,9 @@ use isochrone_replica::internal::{head_of, is_large};
 use isochrone_replica::{Record, Sequence, State, Typed};
 
 use super::CommitWork;
-use crate::codec::{StoredOperation, StoredParts, StoredRecord, StoredState, encode, fingerprint, split_fingerprint};
+use crate::codec::{StoredOperation, StoredParts, StoredRecord, StoredState, encode, fingerprint, indexed_fingerprint, split_fingerprint};
 use crate::eventual::cache::CachedRecord;
+use crate::eventual::collections::{CollectionIndex, CollectionUpdate};
 use crate::eventual::digests::{BucketDifference, CountedRow};
 use crate::eventual::memory::BorrowedName;
 use crate::eventual::parts::{self, Checked};
@@ -27,12 +28,14 @@ pub(super) struct HeldRecord {
     /// Whether it is in the cache. If so, it has no part in the tables' totals and indices.
     is_cached: bool,
     pub(super) is_spilled: bool,
-    /// Set if it was asked for, or is split. `None` when it is corrupt.
+    /// Set if it was asked for, or is split. `None` when it is corrupt or indexed.
     pub(super) record: Option<Record>,
     /// Set if it is split and intact.
     parts: Option<StoredParts>,
     /// The row keys of its parts, if they are corrupt.
     corrupt_parts: Vec<Vec<u8>>,
+    /// The index and the head of an indexed collection.
+    pub(super) indexed: Option<Box<(CollectionIndex, Record)>>,
 }
 
 impl HeldRecord {
@@ -42,6 +45,12 @@ impl HeldRecord {
 
     pub(super) fn spilled(record: Record) -> Self {
         Self { before: Some(Before::of(&record)), record: Some(record), is_cached: true, is_spilled: true, ..Self::default() }
+    }
+
+    /// For a record whose damage was found late.
+    pub(super) fn mark_corrupt(&mut self) {
+        self.before = None;
+        self.counted = None;
     }
 
     pub(super) fn version(&self) -> Option<Version> {
@@ -71,8 +80,14 @@ impl CommitWork<'_> {
         let Some(sealed) = self.view().get(RowTable::Records, &self.row)? else { return Ok(None) };
         let mut held = HeldRecord { cost: record_cost(&self.row, sealed.value().len()), ..HeldRecord::default() };
         let Ok(stored) = StoredRecord::unseal(&self.row, sealed.value()) else { return Ok(Some(held)) };
-        if let Some(parts) = stored.parts() {
-            held.cost += parts.cost;
+        held.cost += stored.parts_cost();
+        if let Some(index) = stored.index() {
+            let Ok(head) = stored.to_head() else { return Ok(Some(held)) };
+            held.indexed = Some(Box::new((index.clone(), head)));
+            if self.collections.is_damaged(index.id) {
+                return Ok(Some(held));
+            }
+        } else if let Some(parts) = stored.parts() {
             let Ok(record) = self.load_split(&stored)? else {
                 for row in parts::rows(self.view(), parts)? {
                     held.corrupt_parts.push(row?.0.value().to_vec());
@@ -104,15 +119,16 @@ impl CommitWork<'_> {
     /// Returns what the value of `self.row` adds to its slot's digest. `record` is needed if it is split.
     fn counted(&self, stored: &StoredRecord<'_>, sealed: &[u8], record: Option<&Record>, cost: u64) -> Option<CountedRow> {
         let key = self.counting.key_for(&self.row)?;
-        let fingerprint = match stored.parts() {
-            Some(_) => split_fingerprint(key, &self.row, stored, record?),
-            None => fingerprint(key, &self.row, sealed)?,
+        let fingerprint = match stored.state {
+            StoredState::Split { .. } => split_fingerprint(key, &self.row, stored, record?),
+            StoredState::Indexed { .. } => indexed_fingerprint(key, &self.row, stored)?,
+            _ => fingerprint(key, &self.row, sealed)?,
         };
         Some(CountedRow { fingerprint, cost })
     }
 
-    /// Replaces `held` at `self.row` with `record`, and marks the key as changed.
-    pub(super) fn put(&mut self, placed: &Placed, record: &Record, held: Option<&HeldRecord>) {
+    /// Replaces `held` at `self.row` with `record`, and marks the key as changed. With an `update`, the record may be an excerpt.
+    pub(super) fn put(&mut self, placed: &Placed, record: &Record, held: Option<&HeldRecord>, update: Option<CollectionUpdate>) {
         let is_for_cache = placed.evictable && self.formats.may_cache;
         let (held, moved) = if held.is_some_and(|held| held.is_cached != is_for_cache) { (None, held) } else { (held, None) };
         if let Some(moved) = moved {
@@ -121,7 +137,7 @@ impl CommitWork<'_> {
         if is_for_cache {
             self.stage(Some(record.clone()), held);
         } else {
-            self.put_row(placed, record, held);
+            self.put_row(placed, record, held, update);
         }
         let live = !matches!(record.state, State::Tombstone);
         let Placed { slot, ns, kind, key, .. } = placed;
@@ -132,45 +148,62 @@ impl CommitWork<'_> {
         self.formats.may_split && !placed.evictable && is_large(record)
     }
 
-    /// Splits a collection that was stored whole in an earlier cluster format. Its fingerprint differs from that of a split replica.
-    pub(super) fn split_if_whole(&mut self, placed: &Placed, held: &HeldRecord) {
-        if let HeldRecord { record: Some(record @ Record { state: State::Typed(_), .. }), parts: None, is_cached: false, .. } = held
-            && self.should_split(placed, record)
+    /// Stores a collection of an earlier cluster format as this one would. Its fingerprint differs from that at other replicas until then.
+    pub(super) fn update_layout(&mut self, placed: &Placed, held: &HeldRecord) {
+        if let HeldRecord { record: Some(record @ Record { state: State::Typed(_), .. }), parts, is_cached: false, .. } = held
+            && (self.should_index(placed, record) || (parts.is_none() && self.should_split(placed, record)))
         {
-            self.put_row(placed, record, Some(held));
+            self.put_row(placed, record, Some(held), None);
         }
     }
 
     /// Replaces `held` at `self.row` of the tables with `record`.
-    fn put_row(&mut self, placed: &Placed, record: &Record, held: Option<&HeldRecord>) {
+    fn put_row(&mut self, placed: &Placed, record: &Record, held: Option<&HeldRecord>, update: Option<CollectionUpdate>) {
         if let Some(insertion) = held.and_then(|held| held.insertion) {
             self.batch.remove(RowTable::Evictable, &insertion.to_be_bytes());
         }
-        let is_split = self.should_split(placed, record);
-        let head;
-        let stored = match self.write_parts(held, is_split.then_some(record)) {
-            Some(parts) => {
-                head = encode(&StoredRecord::of(&head_of(record), None).state);
-                let value_bytes = match &record.state {
-                    State::Live(live) => live.value.len(),
-                    _ => record.as_typed().map_or(0, Typed::bytes),
-                };
-                let state = StoredState::Split { expires_at: record.expires_at(), value_bytes: value_bytes as u64, head: &head, parts };
-                StoredRecord { insertion: None, version: record.version, state, causes: record.causes.clone() }
-            }
-            None => StoredRecord::of(record, placed.evictable.then(|| self.insert_evictable())),
+        let index = self.write_index(placed, record, held, update);
+        let is_split = index.is_none() && self.should_split(placed, record);
+        let parts = self.write_parts(held, is_split.then_some(record));
+        let head = if is_split || index.is_some() { encode(&StoredRecord::of(&head_of(record), None).state) } else { Vec::new() };
+        let value_bytes = match &record.state {
+            State::Live(live) => live.value.len() as u64,
+            _ => record.as_typed().map_or(0, Typed::bytes) as u64,
+        };
+        let with_state = |state| StoredRecord { insertion: None, version: record.version, state, causes: record.causes.clone() };
+        let stored = match (index, parts) {
+            (Some(index), _) => with_state(StoredState::Indexed { expires_at: record.expires_at(), value_bytes, head: &head, index }),
+            (_, Some(parts)) => with_state(StoredState::Split { expires_at: record.expires_at(), value_bytes, head: &head, parts }),
+            (None, None) => StoredRecord::of(record, placed.evictable.then(|| self.insert_evictable())),
         };
         stored.seal(&self.row, &mut self.sealed);
         self.batch.insert(RowTable::Records, &self.row, &self.sealed, held.is_none());
         if held.is_none() {
             self.batch.insert(RowTable::Names, &self.row[2..], &placed.slot.number().to_be_bytes(), true);
         }
-        let cost = record_cost(&self.row, self.sealed.len()) + stored.parts().map_or(0, |parts| parts.cost);
+        let cost = record_cost(&self.row, self.sealed.len()) + stored.parts_cost();
         if let Some(held) = held {
             self.account_gone(placed.slot, held);
         }
         self.account_held(placed.slot, cost, placed.evictable);
         self.count(placed.slot, &placed.ns, held, self.counted(&stored, &self.sealed, Some(record), cost));
+    }
+
+    /// Replaces the pages of `held`, if it has any, with those of `record`. Returns the latter.
+    fn write_index(
+        &mut self,
+        placed: &Placed,
+        record: &Record,
+        held: Option<&HeldRecord>,
+        update: Option<CollectionUpdate>,
+    ) -> Option<Box<CollectionIndex>> {
+        if let Some(update) = update {
+            return Some(Box::new(update.write(&mut self.batch)));
+        }
+        if let Some((index, _)) = held.and_then(|held| held.indexed.as_deref()) {
+            self.discard(index);
+        }
+        self.should_index(placed, record).then(|| Box::new(self.write_new_index(record)))
     }
 
     /// Replaces the parts of `held`, if it has any, with those of `record`. Returns the latter.
@@ -224,6 +257,9 @@ impl CommitWork<'_> {
             return self.stage(None, Some(held));
         }
         self.write_parts(Some(held), None);
+        if let Some((index, _)) = held.indexed.as_deref() {
+            self.discard(index);
+        }
         self.batch.remove(RowTable::Records, &self.row);
         self.batch.remove(RowTable::Names, &self.row[2..]);
         if let Some(insertion) = held.insertion {

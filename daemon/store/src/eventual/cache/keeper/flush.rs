@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use isochrone_ident::{Slot, lock};
+use isochrone_replica::internal::memory_bytes;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
 
@@ -86,11 +87,18 @@ impl CacheKeeper {
             let Some(ticket) = self.flushes.pop() else { break };
             let mut entries = cache.lock(ticket.slot);
             let Some(position) = entries.redeem(ticket) else { continue };
+            let is_in_use = self.stays_dirty(&entries, position);
             let flags = &mut entries.state_mut(position).flags;
-            if !flags.has(EntryFlags::FLUSHED) && (!flags.set(EntryFlags::IDLE, true) || flags.has(EntryFlags::NEW)) {
+            if !flags.has(EntryFlags::FLUSHED) && (!flags.set(EntryFlags::IDLE, true) || flags.has(EntryFlags::NEW) || is_in_use) {
                 self.flushes.push(ticket);
                 continue;
             }
+            if self.has_unchanged_base(&entries, position) {
+                drop(entries);
+                self.flush_to_base(ticket);
+                continue;
+            }
+            let flags = &mut entries.state_mut(position).flags;
             flags.set(EntryFlags::QUEUED, false);
             if !flags.has(EntryFlags::COMMITTED) && self.add_to_block(ticket.slot, &entries, position) {
                 tickets.push(ticket);
@@ -149,21 +157,28 @@ impl CacheKeeper {
             }
         };
         self.cache.meters.written_back.increment(records.len() as u64);
-        let mut name_bytes = Vec::new();
+        let cache = Arc::clone(&self.cache);
         for (ticket, (head, location)) in tickets.drain(..).zip(records) {
-            self.cache.edit(ticket.slot, |entries| {
+            cache.edit(ticket.slot, |entries| {
                 let Some(position) = entries.redeem(ticket).filter(|position| may_flush(entries, *position)) else { return };
-                let name = entries.name_at(position).copy_into(&mut name_bytes);
-                if location.length >= KEPT_COLLECTION_BYTES_MIN
-                    && let Some(record) = entries.copy_at(position)
-                    && record.as_object().is_some_and(|object| object.collection_kind().is_some())
-                {
-                    entries.state_mut(position).flags.set(EntryFlags::READ, true);
-                    self.cache.memory.fill(self.cache.memory.ticket(name), name, Some(&record));
+                if let Some(journaled) = entries.location_at(position) {
+                    self.files.set_live(journaled, false);
                 }
-                entries.put_flushed(Some(position), name, &FlushedEntry::new(head, location));
+                self.mark_flushed(entries, position, &FlushedEntry::new(head, location));
                 self.files.set_live(location, true);
             });
+        }
+    }
+
+    /// Takes the value of a dirty entry out of the cache's memory.
+    pub(super) fn mark_flushed(&mut self, entries: &mut SlotEntries, position: usize, flushed: &FlushedEntry) {
+        let name = entries.name_at(position).copy_into(&mut self.name_bytes);
+        let collection = if flushed.location.length >= KEPT_COLLECTION_BYTES_MIN { entries.copy_at(position) } else { None };
+        entries.put_flushed(Some(position), name, flushed);
+        if let Some(record) = collection.filter(|record| record.as_object().is_some_and(|object| object.collection_kind().is_some())) {
+            entries.state_mut(position).flags.set(EntryFlags::READ, true);
+            self.cache.memory.repay(memory_bytes(&record) as u64);
+            self.cache.memory.fill(self.cache.memory.ticket(name), name, Some(&record));
         }
     }
 

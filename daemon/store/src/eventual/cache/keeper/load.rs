@@ -103,6 +103,7 @@ impl CacheKeeper {
             policies,
             are_policies_saved: true,
             flushes: FlushQueue::default(),
+            journal_bases: Vec::new(),
             sync: BackgroundSync::new(options.driver),
             committed: Vec::new(),
             committed_bytes: 0,
@@ -183,6 +184,12 @@ impl CacheKeeper {
                 self.files.set_live(location, false);
                 return None;
             };
+            if self.files.live.journals.has_unloaded(location.id()) && self.replay_journal(slot, entries, position).is_none() {
+                entries.remove(position);
+                self.files.set_live(location, false);
+                self.cache.losses.record();
+                return None;
+            }
             entries.apply_policy(position, self.policies.of(name.ns));
             if entries.has(position, EntryFlags::DELETED) {
                 self.queue_tombstone(slot, entries, position);

@@ -3,6 +3,7 @@
 //! For each commit, call [`CacheKeeper::claim_pending`], then [`CacheKeeper::prepare_frame`] if a WAL frame is written, then
 //! [`CacheKeeper::install`] once the commit has succeeded, and finally [`CacheKeeper::maintain`].
 
+mod collections;
 mod compaction;
 mod eviction;
 mod flush;
@@ -32,7 +33,8 @@ use super::{Cache, ClusterConditions};
 use super::{EvictionForm, UseReport};
 use crate::codec::encode;
 use crate::eventual::cached_read::{PREFETCH_KEYS, PrefetchList};
-use crate::eventual::work::RecordToSpill;
+use crate::eventual::work::{AllowedFormats, RecordToSpill};
+use collections::JournalBase;
 pub(crate) use eviction::Evictions;
 use flush::BackgroundSync;
 use flush_queue::FlushQueue;
@@ -71,6 +73,8 @@ pub(crate) struct CacheKeeper {
     policies: Arc<CachePolicies>,
     are_policies_saved: bool,
     flushes: FlushQueue,
+    /// The collections to write once the commit has succeeded.
+    journal_bases: Vec<JournalBase>,
     sync: BackgroundSync,
     /// Dirty entries that a commit wrote. They are flushed before the next WAL frame.
     committed: Vec<Ticket>,
@@ -87,9 +91,11 @@ pub(crate) struct CacheKeeper {
 
 impl CacheKeeper {
     /// Removes pending writes from the queue, for the next commit to register.
-    pub(crate) fn claim_pending(&mut self, may_touch: bool) -> (Vec<ClaimedWrite>, PendingFacts) {
+    pub(crate) fn claim_pending(&mut self, formats: AllowedFormats) -> (Vec<ClaimedWrite>, PendingFacts) {
         let cache = Arc::clone(&self.cache);
         self.conditions = cache.host.get().map_or_else(|| Some(ClusterConditions::default()), |host| host.conditions());
+        // Those of a commit that failed.
+        self.journal_bases.clear();
         self.adopt_policies();
         self.remove_damaged();
         let (pending, facts) = cache.pending.take(PENDING_PER_COMMIT);
@@ -105,8 +111,11 @@ impl CacheKeeper {
             for pending in pending.by_ref().take(PREFETCH_KEYS) {
                 let value = cache.edit(pending.slot, |entries| {
                     let position = entries.position_of(pending.name()).filter(|position| entries.has(*position, EntryFlags::NEW))?;
-                    if may_touch {
+                    if formats.may_split {
                         self.touch(entries, position);
+                    }
+                    if formats.may_index {
+                        self.journal(pending.slot, entries, position);
                     }
                     Some(self.claim(pending.slot, entries, position))
                 });
@@ -117,10 +126,9 @@ impl CacheKeeper {
     }
 
     fn claim(&mut self, slot: Slot, entries: &mut SlotEntries, position: usize) -> ClaimedValue {
+        entries.state_mut(position).flags.set(EntryFlags::NEW, false);
         self.track(slot, entries, position);
-        let flags = &mut entries.state_mut(position).flags;
-        flags.set(EntryFlags::NEW, false);
-        let is_unlogged = flags.set(EntryFlags::UNLOGGED, false);
+        let is_unlogged = entries.state_mut(position).flags.set(EntryFlags::UNLOGGED, false);
         let version = entries.version_at(position);
         let edits = if is_unlogged && is_object_version(version) { self.edits_to_log(entries, position) } else { None };
         ClaimedValue { version, is_unlogged, edits }
@@ -202,7 +210,7 @@ impl CacheKeeper {
         self.queue(slot, entries, position);
     }
 
-    /// Gives an entry the tickets that it lacks, and kills its outdated record.
+    /// Gives an entry the tickets that it lacks, and kills its outdated record unless a journal has brought that up to date.
     fn queue(&mut self, slot: Slot, entries: &mut SlotEntries, position: usize) {
         let is_deleted = entries.has(position, EntryFlags::DELETED);
         if is_deleted {
@@ -213,7 +221,9 @@ impl CacheKeeper {
             return;
         }
         let ticket = entries.ticket(slot, position);
-        if let Some(outdated) = entries.replace_outdated(position, None) {
+        if !self.is_journaled(entries, position)
+            && let Some(outdated) = entries.replace_outdated(position, None)
+        {
             self.files.set_live(outdated, false);
         }
         // An eviction is collected within seconds, and a crash that loses it only makes it again.
@@ -231,6 +241,7 @@ impl CacheKeeper {
             return false;
         }
         let steps = STEPS_MIN + STEPS_PER_WRITE * std::mem::take(&mut self.writes);
+        self.write_journal_bases();
         let is_evicting = self.evict(now, steps);
         let is_collecting = self.collect_tombstones(steps);
         self.resume_writes();

@@ -112,6 +112,7 @@ impl CacheKeeper {
     pub(crate) fn install(&mut self, staged: &StagedChanges, has_frame: bool, publish_rows: impl FnOnce()) {
         let cache = Arc::clone(&self.cache);
         for change in staged.values() {
+            self.journal_bases.retain(|base| base.ticket.slot != change.slot);
             let Some(record) = &change.record else { continue };
             cache.namespaces.record_entry(&change.ns);
             cache.edit(change.slot, |entries| self.install_record(entries, change, record));
