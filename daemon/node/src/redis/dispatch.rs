@@ -3,7 +3,7 @@
 //! If one daemon is the home of all keys, the batch runs there. Otherwise each home runs its own commands, which in a transaction happens
 //! under locks (C6). A command whose keys have several homes runs here. So does a batch with a strong key, unless it loses a conflict.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -24,7 +24,7 @@ use super::home_locks::HomeLocks;
 use super::index_order::PipelineRound;
 use super::messages::UnderLocks;
 use super::router::{KeyPlace, KeyRouter};
-use super::shape::BatchShape;
+use super::shape::{BatchShape, command_of};
 use super::{BATCH_TIMEOUT, RedisPath};
 use crate::cluster::home_state::{HAND_OVER_POLL, HomePhase};
 use crate::cluster::view::ClusterView;
@@ -57,6 +57,10 @@ struct HomePart {
 
 fn reply_bytes(replies: &[CommandResult]) -> usize {
     replies.iter().map(CommandResult::bytes_max).sum()
+}
+
+fn is_write(command: &[Bytes]) -> bool {
+    command_of(command).is_some_and(|resolved| resolved.may_write() && resolved.accepts(command.len()))
 }
 
 fn part_of(batch: &RedisBatch, commands: Vec<Vec<Bytes>>) -> RedisBatch {
@@ -138,20 +142,21 @@ impl RedisPath {
         let ticket = self.state.away.ticket();
         let view = self.local.view.load();
         let router = KeyRouter { path: self, view: &view, database, is_chosen: false };
-        let mut places = BTreeSet::new();
+        // The lowest and the highest.
+        let mut places = None::<[KeyPlace; 2]>;
         let mut needs_home = shape.may_write;
         let mut is_moving = false;
-        for key in &shape.keys {
+        for key in shape.keys.iter() {
             let (spec, slot, place) = router.locate(key.as_bytes())?;
             is_moving = is_moving || self.is_home_moving(&view, spec, slot);
             needs_home = needs_home || matches!(place, KeyPlace::Remote(home) if self.reads_at_home(&view, spec, slot, home));
-            places.insert(place);
+            places = Some(places.map_or([place; 2], |[first, last]| [first.min(place), last.max(place)]));
         }
-        let route = match (places.first(), places.last()) {
-            (_, Some(KeyPlace::Strong)) => Route::Strong,
+        let route = match places {
+            Some([_, KeyPlace::Strong]) => Route::Strong,
             // The batch waits here, and is routed again.
-            (first, last) if first != last || is_moving => Route::Several,
-            (Some(KeyPlace::Remote(home)), _) if needs_home => Route::Home(*home),
+            Some([first, last]) if first != last || is_moving => Route::Several,
+            Some([KeyPlace::Remote(home), _]) if needs_home => Route::Home(home),
             _ => Route::Here,
         };
         Ok((route, ticket))
@@ -273,7 +278,7 @@ impl RedisPath {
         let spec = view.namespace(&batch.database.namespace)?;
         let keys = BatchShape::of(&batch.commands, &batch.watched).keys;
         let mut homes = BTreeMap::new();
-        for key in keys {
+        for key in keys.iter().cloned() {
             let slot = ClusterView::slot(&spec.name, key.as_bytes());
             if self.is_home_moving(view, spec, slot) {
                 return None;
@@ -321,7 +326,7 @@ impl RedisPath {
 
     async fn run_in_rounds(self: &Arc<Self>, batch: &RedisBatch) -> Vec<CommandResult> {
         // A read must take the same route as the writes of its key, or it could overtake them.
-        let may_write = BatchShape::of(&batch.commands, &[]).may_write;
+        let may_write = batch.commands.iter().any(|command| is_write(command));
         let mut replies = vec![CommandResult::from(Reply::Nil); batch.commands.len()];
         let mut waiting = VecDeque::from_iter(0..batch.commands.len());
         let mut bytes = 0;
@@ -355,7 +360,7 @@ impl RedisPath {
                 waiting.extend(&indexes[ran.len()..]);
                 for (&index, reply) in indexes.iter().zip(ran) {
                     replies[index] = reply;
-                    if may_write && index >= writes_end && BatchShape::of([&batch.commands[index]], &[]).may_write {
+                    if may_write && index >= writes_end && is_write(&batch.commands[index]) {
                         writes_end = index + 1;
                     }
                 }

@@ -19,6 +19,8 @@ use crate::cluster::view::ClusterView;
 
 /// The most keys that a read may have on the fast path.
 const KEYS_MAX: usize = 128;
+/// The first keys of this many commands are brought into the processor's cache together.
+const PREFETCH_COMMANDS: usize = 16;
 
 /// A command that the fast path may run: a read of eventual keys, or a write of one evictable key.
 #[derive(Clone, Copy)]
@@ -174,7 +176,11 @@ impl RedisPath {
         if !self.allows_fast_path(&view, database) {
             return results;
         }
-        for arguments in commands {
+        for (index, arguments) in commands.iter().enumerate() {
+            if index.is_multiple_of(PREFETCH_COMMANDS) && index + 1 < commands.len() {
+                let next = commands[index..].iter().take(PREFETCH_COMMANDS);
+                self.prefetch(&database.namespace, &Vec::from_iter(next.filter_map(|arguments| Some(&arguments.get(1)?[..]))));
+            }
             let arguments = borrowed(arguments);
             let Ok(command) = Command::resolve(&arguments) else { break };
             let Some(fast) = FastCommand::of(&view, database, command, &arguments) else { break };

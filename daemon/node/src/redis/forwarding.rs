@@ -249,7 +249,7 @@ impl RedisPath {
         let role = if self.is_in_region(&self.local.view.load(), from) { Role::Home } else { Role::StandIn };
         let ns = &batch.database.namespace;
         if role == Role::StandIn && is_announced(&self.local, &self.local.view.load(), ns) {
-            self.operations.announcements.record_stand_in(&self.local, from, ns, BatchShape::of(&batch.commands, &[]).keys);
+            self.operations.announcements.record_stand_in(&self.local, from, ns, BatchShape::of(&batch.commands, &[]).keys.iter().cloned());
         }
         let executed = match under_locks {
             Some(under_locks) => Box::pin(self.execute_locked(&batch, from, under_locks, deadline)).await,

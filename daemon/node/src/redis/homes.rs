@@ -1,6 +1,5 @@
 //! Which daemon runs the commands on an eventual key (R3).
 
-use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 use futures_util::future::join_all;
@@ -101,7 +100,7 @@ impl RedisPath {
 
     /// Call this before a forwarded write is acknowledged. If it has left the region, the neighbours learn of it too, so that their clients
     /// read it and use the same home.
-    pub(super) async fn record_forwarded(&self, database: &RedisDatabase, keys: &BTreeSet<Key>, write: ForwardedWrite, deadline: Instant) {
+    pub(super) async fn record_forwarded(&self, database: &RedisDatabase, keys: &[Key], write: ForwardedWrite, deadline: Instant) {
         let (home, clock) = write;
         let view = self.local.view.load_full();
         let eventual = keys.iter().filter(|key| !view.is_strong(database.namespace_of(key.as_bytes())));

@@ -68,13 +68,13 @@ impl PipelineRound {
     /// Call it for each command, in order. The commands of one key keep their order.
     pub(super) fn defers(&mut self, command: &[Bytes], shape: &BatchShape) -> bool {
         let adds_member = has_property(command, Property::AddsToIndex);
-        if (adds_member && self.has_entry) || !self.deferred.is_disjoint(&shape.keys) {
+        if (adds_member && self.has_entry) || shape.keys.iter().any(|key| self.deferred.contains(key)) {
             self.deferred.extend(shape.keys.iter().cloned());
             return true;
         }
         if adds_member {
             self.indexes.extend(shape.keys.iter().cloned());
-        } else if shape.may_write && !shape.keys.is_subset(&self.indexes) {
+        } else if shape.may_write && !shape.keys.iter().all(|key| self.indexes.contains(key)) {
             self.has_entry = true;
         }
         false

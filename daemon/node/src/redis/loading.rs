@@ -123,8 +123,7 @@ impl<'a> Execution<'a> {
         let loaded = self.load(plan).await;
         if loaded.is_err() {
             // The next attempt locks them in order.
-            self.shape.keys.insert(key);
-            self.shape.keys.extend(self.keys.keys.iter().filter(|held| held.is_used).map(|held| held.loaded.key.clone()));
+            self.shape.keys.extend(self.keys.keys.iter().filter(|held| held.is_used).map(|held| held.loaded.key.clone()).chain([key]));
         }
         loaded
     }
@@ -233,7 +232,7 @@ impl<'a> Execution<'a> {
         self.keys.stable = locked.stable;
         // Waiting for memory would release the locks, and other homes may have committed already.
         self.keys.free_bytes += self.path.state.memory.bytes_max();
-        for key in &self.shape.keys {
+        for key in self.shape.keys.iter() {
             let (spec, slot, place) = self.keys.router.locate(key.as_bytes())?;
             if place == KeyPlace::Local && self.keys.guards.contains_key(&slot) {
                 self.keys.insert_unread(LoadedKey::in_slot(spec, slot, key.clone()));

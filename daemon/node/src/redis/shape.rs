@@ -1,24 +1,55 @@
 //! What is known of commands before they run.
 
-use std::collections::BTreeSet;
+use std::ops::Deref;
 
 use bytes::Bytes;
 use isochrone_command::KeyVersion;
 use isochrone_ident::Key;
 use isochrone_redis::Command;
 use isochrone_redis::internal::Property;
+use smallvec::SmallVec;
 
 pub(super) fn command_of(arguments: &[Bytes]) -> Option<&'static Command> {
     Command::named(arguments.first()?)
 }
 
-pub(super) fn borrowed(arguments: &[Bytes]) -> Vec<&[u8]> {
+pub(super) fn borrowed(arguments: &[Bytes]) -> SmallVec<[&[u8]; 8]> {
     arguments.iter().map(AsRef::as_ref).collect()
+}
+
+/// Distinct keys, in order. Most commands have one, which needs no allocation.
+#[derive(Default)]
+pub(super) struct SortedKeys(SmallVec<[Key; 1]>);
+
+impl SortedKeys {
+    pub(super) fn contains(&self, key: &Key) -> bool {
+        self.0.binary_search(key).is_ok()
+    }
+
+    pub(super) fn extend(&mut self, keys: impl IntoIterator<Item = Key>) {
+        self.0.extend(keys);
+        self.sort();
+    }
+
+    fn sort(&mut self) {
+        if self.0.len() > 1 {
+            self.0.sort_unstable();
+            self.0.dedup();
+        }
+    }
+}
+
+impl Deref for SortedKeys {
+    type Target = [Key];
+
+    fn deref(&self) -> &[Key] {
+        &self.0
+    }
 }
 
 pub(super) struct BatchShape {
     /// The valid keys that they name.
-    pub(super) keys: BTreeSet<Key>,
+    pub(super) keys: SortedKeys,
     pub(super) may_write: bool,
     pub(super) has_script: bool,
     /// The first source of a blocking pop.
@@ -38,7 +69,7 @@ pub(super) struct BatchShape {
 impl BatchShape {
     pub(super) fn of<'a>(commands: impl IntoIterator<Item = &'a Vec<Bytes>>, watched: &[(Key, KeyVersion)]) -> Self {
         let mut shape = Self {
-            keys: BTreeSet::new(),
+            keys: SortedKeys(watched.iter().map(|(key, _)| key.clone()).collect()),
             may_write: false,
             has_script: false,
             pop_source: None,
@@ -48,10 +79,9 @@ impl BatchShape {
             only_inspects: true,
             ignores_strings: true,
         };
-        let mut keys: Vec<Key> = watched.iter().map(|(key, _)| key.clone()).collect();
         for arguments in commands.into_iter().map(|arguments| borrowed(arguments)) {
             let Ok(command) = Command::resolve(&arguments) else { continue };
-            keys.extend(command.keys(&arguments).filter_map(|key| Key::long(key).ok()));
+            shape.keys.0.extend(command.keys(&arguments).filter_map(|key| Key::long(key).ok()));
             shape.may_write |= command.may_write();
             shape.only_inspects &= command.only_inspects();
             shape.ignores_strings &= command.only_inspects() && !command.has(Property::MeasuresRecord);
@@ -63,7 +93,7 @@ impl BatchShape {
             shape.overwrites &= command.overwrites(&arguments);
             shape.needs_no_state &= command.overwrites(&arguments) || command.deletes();
         }
-        shape.keys = keys.into_iter().collect();
+        shape.keys.sort();
         shape
     }
 

@@ -1,12 +1,12 @@
 //! Read copies of the keys that a daemon has written at a home in another region, so that it can read them back without a round trip.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use isochrone_command::RedisBatch;
 use isochrone_ident::{Hlc, Key, Kind, NodeId};
 use isochrone_replica::{Opening, Record, Session, State};
+use isochrone_store::internal::{Access, Lookup, StoredKey};
 use tokio::time::Instant;
 
 use super::RedisPath;
@@ -25,7 +25,7 @@ const ANNOUNCEMENT_WAIT_MAX: Duration = Duration::from_millis(5);
 
 impl RedisPath {
     /// Subscribes to the slots of `keys` at `home`. Returns the stream that will cover their copies, if it is open.
-    pub(super) fn expect_written(&self, view: &ClusterView, batch: &RedisBatch, keys: &BTreeSet<Key>, home: NodeId) -> Option<Opening> {
+    pub(super) fn expect_written(&self, view: &ClusterView, batch: &RedisBatch, keys: &[Key], home: NodeId) -> Option<Opening> {
         let ns = &batch.database.namespace;
         if keys.len() > KEYS_MAX {
             return None;
@@ -45,6 +45,11 @@ impl RedisPath {
         let view = self.local.view.load();
         let Some(spec) = view.namespace(ns) else { return Vec::new() };
         let written = |key: Key| {
+            let name = StoredKey { slot: ClusterView::slot(ns, key.as_bytes()), ns, kind: Kind::Value, key: key.as_bytes() };
+            // A large collection would be read whole, only to be left out.
+            if !matches!(self.store.lookup(name, Access::Use, true), Ok(Lookup::Hit(_))) {
+                return None;
+            }
             let mut state = self.reads.read_with_ticket(sender, ns, Kind::Value, &key, Some(opening)).ok()?;
             let record = state.record.as_mut()?;
             if !self.reads.states.is_complete(spec, Some(record)) || isochrone_replica::internal::lacks_bytes(record) {
@@ -59,7 +64,7 @@ impl RedisPath {
             }
             (record.bytes() <= STATE_BYTES_MAX && state.ticket.is_some()).then_some(WrittenState { key, state, value_at })
         };
-        keys.into_iter().take(KEYS_MAX).filter_map(written).collect()
+        keys.iter().take(KEYS_MAX).cloned().filter_map(written).collect()
     }
 
     /// Keeps the states that `home` has sent with its clock. `commands` are those that it was sent.

@@ -187,9 +187,8 @@ impl Command {
 
     /// The command with this name, in any case.
     pub fn named(name: &[u8]) -> Option<&'static Self> {
-        let index = table::COMMANDS.binary_search_by_key(&table::sort_key(name)?, |command| command.sort_key).ok()?;
         // The sort key ignores trailing zero bytes.
-        Some(&table::COMMANDS[index]).filter(|command| command.name.len() == name.len())
+        table::find(table::sort_key(name)?).filter(|command| command.name.len() == name.len())
     }
 
     /// Whether it takes this many arguments, including its name.

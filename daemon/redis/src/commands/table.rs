@@ -51,7 +51,36 @@ pub(super) const fn sort_key(mut name: &[u8]) -> Option<u128> {
     key.checked_shl(8 * padding as u32)
 }
 
-/// Sorted by name, for binary search.
+/// The places of a hash table with linear probing. A command is looked up several times on its way, and a binary search would mispredict
+/// half of its branches.
+const PLACES: usize = 1024;
+const EMPTY_PLACE: u8 = u8::MAX;
+
+const fn place_of(sort_key: u128) -> usize {
+    (((sort_key >> 64) as u64 ^ sort_key as u64).swap_bytes().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as usize % PLACES
+}
+
+static INDEXES: [u8; PLACES] = {
+    assert!(COMMANDS.len() < EMPTY_PLACE as usize);
+    let mut indexes = [EMPTY_PLACE; PLACES];
+    let mut index = 0;
+    while index < COMMANDS.len() {
+        let mut place = place_of(COMMANDS[index].sort_key);
+        while indexes[place] != EMPTY_PLACE {
+            place = (place + 1) % PLACES;
+        }
+        indexes[place] = index as u8;
+        index += 1;
+    }
+    indexes
+};
+
+pub(super) fn find(sort_key: u128) -> Option<&'static Command> {
+    let mut candidates = (place_of(sort_key)..).map_while(|place| COMMANDS.get(usize::from(INDEXES[place % PLACES])));
+    candidates.find(|command| command.sort_key == sort_key)
+}
+
+/// Sorted by name.
 pub(super) static COMMANDS: &[Command] = &[
     command("append", 3, Write, Keys::First, strings::append),
     command("bitfield", -2, Write, Keys::First, bit_fields::bitfield),
