@@ -3,7 +3,7 @@
 //! A client's read of a key goes to an I/O thread before it would wait (see [`crate::eventual::lookup`]). Scans and merges cannot know in
 //! advance what they will read, and redb cannot abandon a read. They wait where they are, and the runtime moves to another thread.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -49,6 +49,28 @@ impl DiskWaits {
     #[cold]
     pub(crate) fn wait_for_lock<G>(&self, lock: impl FnOnce() -> G) -> G {
         if self.is_recent() { block_only_this_task(lock) } else { lock() }
+    }
+}
+
+/// Whether most recent reads of some files had to go to the disk.
+#[derive(Debug, Default)]
+pub(crate) struct PageCacheMisses(AtomicU8);
+
+impl PageCacheMisses {
+    /// The count rises with each miss up to this, and falls with each hit.
+    const COUNT_MAX: u8 = 32;
+
+    /// Concurrent calls may count as one.
+    pub(crate) fn record(&self, is_hit: bool) {
+        let count = self.0.load(Ordering::Relaxed);
+        let next = if is_hit { count.saturating_sub(1) } else { Self::COUNT_MAX.min(count + 1) };
+        if next != count {
+            self.0.store(next, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn are_frequent(&self) -> bool {
+        self.0.load(Ordering::Relaxed) > Self::COUNT_MAX / 2
     }
 }
 

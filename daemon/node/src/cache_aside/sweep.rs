@@ -9,9 +9,9 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use isochrone_gossip::Call;
 use isochrone_ident::{Epoch, Hlc, Key, Kind, Namespace, WallMicros};
-use isochrone_replica::internal::{Invalidation, InvalidationTarget};
-use isochrone_replica::is_object_version;
-use isochrone_store::internal::ReplicaStore;
+use isochrone_replica::internal::{Invalidation, InvalidationTarget, Selection};
+use isochrone_replica::{Record, is_object_version};
+use isochrone_store::internal::{Access, StoredKey};
 use tokio::time::{Instant, sleep};
 
 use super::Invalidator;
@@ -95,7 +95,9 @@ impl Invalidator {
                 } else if is_object_version(listed.version) {
                     read_bytes += listed.bytes;
                     tokio::task::consume_budget().await;
-                    self.store.peek(slot, ns, Kind::Value, key)?.and_then(|record| invalidations.eviction_time(ns, key, &record))
+                    let name = StoredKey { slot, ns, kind: Kind::Value, key };
+                    let eviction_time = |record: &Record| invalidations.eviction_time(ns, key, record);
+                    self.store.with_record(name, Access::Peek, Selection::default(), eviction_time)?.flatten()
                 } else {
                     invalidations.table().eviction_time_of(ns, key, &[], listed.version.hlc)
                 };

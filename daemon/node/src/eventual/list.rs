@@ -9,9 +9,9 @@ use isochrone_command::{Level, ListCommand, ListPage, Listed, Receipt, Refusal};
 use isochrone_config::NamespaceSpec;
 use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Key, Kind, Namespace, NodeId, Slot, WallMicros};
-use isochrone_replica::internal::{is_cached_value, lacks_bytes, served_version};
+use isochrone_replica::internal::{Selection, is_cached_value, lacks_bytes, served_version};
 use isochrone_replica::{Record, Session};
-use isochrone_store::internal::{PAGE_KEY_BYTES_MAX, ReplicaStore};
+use isochrone_store::internal::{Access, PAGE_KEY_BYTES_MAX, StoredKey};
 use tokio::time::{Instant, timeout_at};
 
 use super::read::check_level;
@@ -248,15 +248,19 @@ impl ReadPath {
         if !may_differ || item.expires_at == Some(WallMicros(0)) {
             return Ok(item);
         }
-        let record = self.store.peek(ClusterView::slot(ns, item.key.as_bytes()), ns, Kind::Value, item.key.as_bytes())?;
-        let Some(record) = record.map(|record| self.local.flushes.after_flush(ns, record)) else { return Ok(item) };
-        if invalidations.eviction_time(ns, item.key.as_bytes(), &record).is_some() {
-            return Ok(invalidated(item));
-        }
-        // Sessions must cover the eviction of a key that is left out.
-        let version = if record.expires_at() == Some(WallMicros(0)) { record.version } else { served_version(&record) };
-        let bytes = written_bytes(&record).unwrap_or(item.bytes);
-        Ok(isochrone_store::Listed { version, bytes, expires_at: record.expires_at(), ..item })
+        let key = item.key.as_bytes();
+        let served = |record: &Record| {
+            let record = self.local.flushes.after_flush(ns, record.clone());
+            if invalidations.eviction_time(ns, key, &record).is_some() {
+                return invalidated(item.clone());
+            }
+            // Sessions must cover the eviction of a key that is left out.
+            let version = if record.expires_at() == Some(WallMicros(0)) { record.version } else { served_version(&record) };
+            let bytes = written_bytes(&record).unwrap_or(item.bytes);
+            isochrone_store::Listed { version, bytes, expires_at: record.expires_at(), ..item.clone() }
+        };
+        let name = StoredKey { slot: ClusterView::slot(ns, key), ns, kind: Kind::Value, key };
+        Ok(self.store.with_record(name, Access::Peek, Selection::default(), served)?.unwrap_or(item))
     }
 
     /// The `ETag` of a typed key. `None` for a plain value.

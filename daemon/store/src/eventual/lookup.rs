@@ -5,14 +5,14 @@
 //!                                  └─────────┴──> on disk ──> load, on an I/O thread ──> the next read finds it in memory
 //! ```
 //!
-//! A cache file is first read in a way that fails if the kernel lacks the bytes. redb cannot do that, so the tables count as on disk for as
-//! long as their reads keep having to wait.
+//! A cache file is first read in a way that fails if the kernel lacks the bytes, unless most such reads have failed lately. redb cannot do
+//! that, so the tables count as on disk for as long as their reads keep having to wait.
 
 use std::sync::Arc;
 
-use isochrone_ident::{Key, Kind, Namespace, Slot};
+use isochrone_ident::{Key, Kind, Namespace, Slot, Version};
 use isochrone_replica::Record;
-use isochrone_replica::internal::Selection;
+use isochrone_replica::internal::{Selection, is_large_collection};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
@@ -53,7 +53,7 @@ pub enum Access {
     Use,
     /// The same, if the caller has locked the key. It skips the hot copies, which only help threads that read one key at the same time.
     LockedUse,
-    /// It does not protect the key, and is not cached.
+    /// It does not protect the key. Only a large collection is kept in memory afterwards, because decoding it takes long.
     Peek,
 }
 
@@ -120,6 +120,12 @@ impl Store {
         self.lookup(key, access, true)?.into_whole()
     }
 
+    /// The version of a key's record, even from the disk. Of a large durable collection it reads only the head.
+    #[doc(hidden)]
+    pub fn version_of(&self, key: StoredKey<'_>, access: Access) -> Result<Option<Version>, ReadError> {
+        self.with_record(key, access, Selection::default(), |record| record.version)
+    }
+
     /// Returns what `work` would for a key's whole record, and reads no more of a large collection than that needs. See
     /// [`CollectionSnapshot::with_record`].
     #[doc(hidden)]
@@ -161,7 +167,7 @@ impl Store {
     fn lookup_below(&self, key: StoredKey<'_>, missed: Option<&CacheMiss>, may_wait: bool) -> Result<Lookup, ReadError> {
         let StoredKey { slot, ns, kind, .. } = key;
         let name = key.name();
-        let ticket = missed.map(|_| self.shared.memory.ticket(name));
+        let ticket = self.shared.memory.ticket(name);
         let in_cache = || self.shared.cache.read(slot, name, missed, may_wait);
         let mut cached = in_cache();
         let mut record = None;
@@ -197,7 +203,7 @@ impl Store {
         {
             return Ok(Lookup::Hit(spilled));
         }
-        if let Some(ticket) = ticket {
+        if missed.is_some() || record.as_ref().is_some_and(is_large_collection) {
             self.shared.memory.fill(ticket, name, record.as_ref());
         }
         Ok(record.into())

@@ -61,7 +61,7 @@ pub(crate) fn verify<'a>(
     let row_fingerprint = match &stored.state {
         StoredState::Split { .. } => load(view, &stored)?.map(|record| Some(split_fingerprint(key, row, &stored, &record))),
         StoredState::Indexed { index, .. } => {
-            let verified = checked(index.verify(&index.pages_in(view)))?.inspect_err(|_| collections.mark_damaged(index.id));
+            let verified = checked(index.verify(&index.pages_in(view)))?.inspect_err(|_| _ = collections.mark_damaged(index.id));
             verified.map(|()| indexed_fingerprint(key, row, &stored))
         }
         _ => Ok(fingerprint(key, row, sealed)),

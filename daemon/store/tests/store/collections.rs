@@ -292,6 +292,28 @@ fn e6_a_damaged_page_fails_the_reads_that_need_it_and_all_edits_until_a_peer_sen
 }
 
 #[test]
+fn e6_a_page_that_is_damaged_after_it_was_counted_leaves_the_digest_when_a_write_needs_it() {
+    run_paused(async {
+        let world = World::default();
+        let open = || world.open_with(StoreOptions { memory_bytes_max: 1 << 20, ..options(&world) });
+        let store = open();
+        store.commit(merging(sorted_set(2000))).await.expect("commits");
+        for number in 0..200 {
+            store.commit(put(&format!("other {number}"), 1, "v".repeat(60_000))).await.expect("commits");
+        }
+        let (edit, _) = edit_stored(&store, &[score(333, 1)], LATER);
+        store.close().await;
+        let store = open();
+        let intact = roots(&store).await;
+        assert!(world.disk.corrupt(b"member 000333") > 0);
+        // These reads push the intact page out of the tables' cache.
+        assert!((0..200).all(|number| read(&store, "data", &format!("other {number}")).is_some()));
+        assert!(store.commit(edit).await.expect("commits").outcomes[0].gap);
+        assert!(roots(&store).await != intact, "no comparison would find it missing");
+    });
+}
+
+#[test]
 fn e6_a_collection_of_the_previous_format_is_indexed_by_its_next_write_or_repair() {
     run_paused(async {
         let set = sorted_set(2000);

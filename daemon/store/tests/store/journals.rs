@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use isochrone_ident::Kind;
 use isochrone_replica::{CollectionKind, Edit, Record};
 use isochrone_store::internal::ReplicaStore;
 use isochrone_store::{Store, StoreOptions};
@@ -10,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
-use crate::support::{World, cache, edited, live, read, relaxed, run_paused, version};
+use crate::support::{World, cache, edited, live, ns, read, relaxed, run_paused, slot_of, version};
 
 const FLUSH_TIME: Duration = Duration::from_secs(8);
 
@@ -50,6 +51,25 @@ fn r15_occasional_writes_do_not_store_a_collection_again_once_the_cluster_format
             assert_eq!(store.stats().unwritten_bytes, 0, "an idle collection is flushed");
         });
     }
+}
+
+#[test]
+fn r15_a_flushed_collection_is_read_once_even_if_commands_only_inspect_it() {
+    run_paused(async {
+        let world = World::default();
+        let store = open(&world);
+        cache(&store, "tags", set_of(5000)).await;
+        sleep(FLUSH_TIME).await;
+        store.close().await;
+        let store = open(&world);
+        let inspect = || {
+            let before = world.disk.read_bytes();
+            assert!(store.peek(slot_of(b"tags"), &ns("cache"), Kind::Value, b"tags").expect("reads").is_some());
+            world.disk.read_bytes() - before
+        };
+        assert!(inspect() > 50_000);
+        assert_eq!(inspect(), 0);
+    });
 }
 
 #[test]

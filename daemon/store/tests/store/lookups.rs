@@ -71,3 +71,45 @@ fn a_crash_under_heavy_load_loses_at_most_the_last_two_seconds() {
         assert_eq!((0..old).filter(|number| read(&store, "cache", &format!("k{number}")).is_none()).count(), 0);
     });
 }
+
+#[test]
+fn the_flush_lag_rises_while_the_disk_is_too_slow_and_falls_afterwards() {
+    run_paused(async {
+        let world = World::default();
+        let store = world.open();
+        let mut numbers = 1..;
+        let mut worst_lag = async |sync_time| {
+            world.disk.slow_syncs(sync_time);
+            let mut worst = Duration::ZERO;
+            for (step, number) in (0..1000).zip(&mut numbers) {
+                put_in_memory(&store, &format!("k{}", number % 700), live(number, "value")).expect("it has memory");
+                sleep(Duration::from_millis(20)).await;
+                if step >= 500 {
+                    worst = worst.max(store.flush_lag());
+                }
+            }
+            worst
+        };
+        assert!(worst_lag(Duration::from_secs(5)).await > Duration::from_secs(3));
+        assert!(worst_lag(Duration::ZERO).await < Duration::from_millis(100));
+    });
+}
+
+#[test]
+fn a_serving_thread_reads_cache_files_again_once_most_reads_no_longer_wait() {
+    run_paused(async {
+        let world = World::default();
+        let texts = Vec::from_iter((0..100).map(|number| format!("k{number}")));
+        let store = world.open();
+        for text in &texts {
+            cache(&store, text, live(1, "value")).await;
+        }
+        sleep(Duration::from_secs(3)).await;
+        world.disk.slow_reads(LATENCY);
+        load(&store, "cache", &texts[..40]).await;
+        world.disk.slow_reads(Duration::ZERO);
+        assert_eq!(try_read(&store, "cache", "k99"), Lookup::OnDisk);
+        load(&store, "cache", &texts[40..80]).await;
+        assert_eq!(try_read(&store, "cache", "k99"), Lookup::Hit(live(1, "value")));
+    });
+}

@@ -8,6 +8,7 @@ use isochrone_command::Refusal;
 use isochrone_config::NamespaceSpec;
 use isochrone_ident::{Hlc, Kind, Namespace, NodeId, Slot, Version, lock};
 use isochrone_replica::{Record, Session, copy_age_ms, may_serve};
+use isochrone_store::internal::{Access, StoredKey};
 use tokio::time::{Instant, timeout_at};
 
 use super::CopyMeters;
@@ -166,8 +167,8 @@ impl ReadPath {
     pub(crate) async fn await_announced(&self, slot: Slot, asked: &ReadRequest, version: Version, until: Instant) {
         loop {
             let committed = self.copies.committed.notified();
-            let stored = self.store.get(slot, &asked.ns, asked.kind, asked.key.as_bytes());
-            let is_here = stored.is_ok_and(|stored| stored.is_some_and(|record| record.version >= version));
+            let stored = self.store.version_of(StoredKey { slot, ns: &asked.ns, kind: asked.kind, key: asked.key.as_bytes() }, Access::Use);
+            let is_here = stored.is_ok_and(|stored| stored >= Some(version));
             if is_here || timeout_at(until, committed).await.is_err() {
                 return;
             }

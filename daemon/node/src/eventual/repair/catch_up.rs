@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use isochrone_ident::{NodeId, Slot};
 use isochrone_replica::{Differing, Item, Sequence, Verdict};
-use isochrone_store::internal::ReplicaStore;
+use isochrone_store::internal::{Access, StoredKey};
 use isochrone_store::parse_item_name;
 
 use super::compare::{PeerComparison, RepairTally, UNEXPECTED_RESPONSE, may_lack_earlier_write};
@@ -94,9 +94,9 @@ impl AntiEntropy {
     fn undelivered_key(&self, comparison: &PeerComparison, theirs: &Item) -> Option<KeyToPull> {
         let (ns, kind, key) = parse_item_name(&theirs.name).ok()?;
         let slot = ClusterView::slot(&ns, key.as_bytes());
-        let mine = self.store.peek(slot, &ns, kind, key.as_bytes()).ok()?;
+        let mine = self.store.version_of(StoredKey { slot, ns: &ns, kind, key: key.as_bytes() }, Access::Peek).ok()?;
         // Only their fingerprints could tell whether two states with the same version are equal, so such a row is pulled.
-        let mine = mine.map(|record| Item { version: record.version, gone_at: None, ..theirs.clone() });
+        let mine = mine.map(|version| Item { version, gone_at: None, ..theirs.clone() });
         let differing = Differing { mine: mine.as_ref(), theirs: Some(theirs) };
         let verdict = self.comparison_basis(true).0.judge(&differing, kind, |_| true);
         let is_wanted = verdict == Verdict::Pull || (matches!(verdict, Verdict::Theirs { .. }) && may_lack_earlier_write(&differing));

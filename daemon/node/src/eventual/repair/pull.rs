@@ -7,6 +7,7 @@ use futures_util::{FutureExt, StreamExt};
 use isochrone_gossip::Traffic;
 use isochrone_ident::{Kind, Slot};
 use isochrone_replica::Entry;
+use isochrone_store::internal::{Access, StoredKey};
 
 use super::compare::{PeerComparison, RepairTally};
 use crate::cluster::view::ClusterView;
@@ -132,9 +133,11 @@ impl AntiEntropy {
     /// each other would never be rid of it. A comparison cannot tell if the record was edited after the flush, as by a late `EXPIRE`.
     fn was_swept_after_flush(&self, entry: &Entry) -> bool {
         let Some(flush) = self.local.flushes.of(&entry.ns).filter(|_| entry.kind == Kind::Value) else { return false };
-        let (left, key) = (entry.record.clone().after_flush(flush), entry.key.as_bytes());
+        let left = entry.record.clone().after_flush(flush);
+        let key = entry.key.as_bytes();
+        let name = StoredKey { slot: ClusterView::slot(&entry.ns, key), ns: &entry.ns, kind: entry.kind, key };
         left.version.hlc <= self.watermarks.stable()
             && !left.is_visible(self.local.now(), self.local.options.clock.ahead_ms_max)
-            && matches!(self.store.get(ClusterView::slot(&entry.ns, key), &entry.ns, entry.kind, key), Ok(None))
+            && matches!(self.store.version_of(name, Access::Peek), Ok(None))
     }
 }

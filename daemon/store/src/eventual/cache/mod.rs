@@ -56,7 +56,7 @@ use super::losses::CacheLosses;
 use super::memory::{BorrowedName, MemoryTier, PACKED_BYTES_MAX};
 use super::meters::EventualMeters;
 use crate::StoreOptions;
-use crate::disk_waits::DiskWaits;
+use crate::disk_waits::{DiskWaits, PageCacheMisses};
 pub(crate) use block::EntryHead;
 pub use digests::CacheCut;
 pub use directory::cache_directory;
@@ -88,6 +88,8 @@ pub(crate) struct Cache {
     files: FileHandles,
     /// The waits of the reads that hold a slot's lock. A client's read does not.
     locked_waits: DiskWaits,
+    /// Even a read that does not wait starts the I/O, which takes longer than a hit in memory. So serving threads stop trying.
+    page_misses: PageCacheMisses,
     /// When the next flush is due, or the sync in progress was.
     pub(crate) flush_due: Mutex<Option<Instant>>,
     cursors: ListingCursors,
@@ -134,6 +136,7 @@ impl Cache {
             usage: UsageTotals::default(),
             files: FileHandles::default(),
             locked_waits: DiskWaits::default(),
+            page_misses: PageCacheMisses::default(),
             flush_due: Mutex::default(),
             cursors: ListingCursors::new(),
             damaged: Mutex::default(),

@@ -86,7 +86,9 @@ impl Cache {
 
     fn bytes_in_memory(&self, flushed: &FlushedEntry) -> Option<Vec<u8>> {
         let mut bytes = vec![0; flushed.location.length as usize];
-        self.file_of(flushed)?.read_without_waiting(flushed.location.offset.into(), &mut bytes).then_some(bytes)
+        let is_hit = self.file_of(flushed)?.read_without_waiting(flushed.location.offset.into(), &mut bytes);
+        self.page_misses.record(is_hit);
+        is_hit.then_some(bytes)
     }
 
     fn bytes_from_disk(&self, flushed: &FlushedEntry) -> io::Result<Vec<u8>> {
@@ -105,9 +107,14 @@ impl Cache {
             entries.prefetch_tags();
             let Some(position) = entries.intact(name) else { return CacheRead::Absent };
             let flushed = entries.flushed_at(position);
-            let bytes = flushed.as_ref().and_then(|flushed| self.bytes_in_memory(flushed));
-            if flushed.is_some() && bytes.is_none() && !may_wait {
-                return CacheRead::OnDisk;
+            let mut bytes = None;
+            if !may_wait && let Some(flushed) = &flushed {
+                if !self.page_misses.are_frequent() {
+                    bytes = self.bytes_in_memory(flushed);
+                }
+                if bytes.is_none() {
+                    return CacheRead::OnDisk;
+                }
             }
             if missed.is_some() {
                 let state = entries.state_mut(position);
@@ -122,6 +129,7 @@ impl Cache {
                 return CacheRead::Found(CachedRecord::Dirty(record));
             };
             drop(entries);
+            let bytes = bytes.or_else(|| self.bytes_in_memory(&flushed));
             let bytes = bytes.map_or_else(|| block_only_this_task(|| self.bytes_from_disk(&flushed)), Ok);
             let error = match bytes.and_then(|bytes| flushed_record(bytes, name, &flushed)) {
                 Ok(record) => return CacheRead::Found(record),
@@ -144,12 +152,12 @@ impl Cache {
         }
     }
 
-    /// Whether reading a key would wait for the disk, or `None` if it has no entry.
+    /// Whether reading a key would probably wait for the disk, or `None` if it has no entry.
     pub(crate) fn is_on_disk(&self, slot: Slot, name: BorrowedName<'_>) -> Option<bool> {
         let entries = self.lock_if_used(slot)?;
         let flushed = entries.flushed_at(entries.intact(name)?);
         drop(entries);
-        Some(flushed.is_some_and(|flushed| self.bytes_in_memory(&flushed).is_none()))
+        Some(flushed.is_some_and(|flushed| self.page_misses.are_frequent() || self.bytes_in_memory(&flushed).is_none()))
     }
 
     /// Returns an empty value with a key's version and deadline, if the key is known to be a value without a content type.

@@ -70,8 +70,9 @@ impl OpenCollections {
         }
     }
 
-    pub(crate) fn mark_damaged(&self, id: u64) {
-        lock(&self.damaged).insert(id);
+    /// Returns whether that is news.
+    pub(crate) fn mark_damaged(&self, id: u64) -> bool {
+        lock(&self.damaged).insert(id)
     }
 
     pub(crate) fn is_damaged(&self, id: u64) -> bool {

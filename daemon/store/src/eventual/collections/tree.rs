@@ -91,7 +91,7 @@ pub(super) fn visit_selected<P: Pages>(
     Ok(())
 }
 
-/// Visits the leaves with the oldest live parts first, for as long as they can have one that is older than `oldest`. The visitor
+/// Visits the leaves with the oldest live parts first, for as long as they can have one that is older than `oldest`. `visit`
 /// returns the time of an entry that it accepts.
 pub(super) fn visit_oldest<P: Pages>(
     pages: &P,

@@ -107,7 +107,7 @@ impl CommitWork<'_> {
         Ok(verdict.map(|verdict| EntryPlan { held, follows: earlier.is_some(), verdict, update: None }))
     }
 
-    fn plan_value<'s>(&self, placed: &'s Placed, is_local: bool) -> Result<EntryPlan<'s>, redb::Error> {
+    fn plan_value<'s>(&mut self, placed: &'s Placed, is_local: bool) -> Result<EntryPlan<'s>, redb::Error> {
         let mut held = self.held_for(placed)?;
         let mut planned = held.as_ref().and_then(|held| Some((decide_by_version(placed, held.version()?)?, None)));
         if planned.is_none()
@@ -118,7 +118,10 @@ impl CommitWork<'_> {
                 planned = self.plan_indexed(placed, index, head)?.ok();
             }
             if planned.is_none() {
-                self.collections.mark_damaged(index.id);
+                // Anti-entropy restores it once its slot's digest lacks it.
+                if self.collections.mark_damaged(index.id) {
+                    self.recount.insert(placed.slot);
+                }
                 held.mark_corrupt();
                 // An edit has only the elements that it changes, and must not take the place of the others.
                 let is_edit =

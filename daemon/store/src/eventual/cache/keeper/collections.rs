@@ -56,9 +56,11 @@ impl CacheKeeper {
 
     /// Whether a dirty entry's outdated record and its journal have all of its registered writes.
     pub(super) fn is_journaled(&mut self, entries: &SlotEntries, position: usize) -> bool {
+        if !entries.is_collection_at(position) || entries.has(position, EntryFlags::MEMORY_ONLY) {
+            return false;
+        }
         let Some(journal) = self.journal_of(entries, position) else { return false };
-        let is_current = entries.has(position, EntryFlags::NEW) || journal.state.version == entries.version_at(position);
-        is_current && entries.is_collection_at(position) && !entries.has(position, EntryFlags::MEMORY_ONLY)
+        entries.has(position, EntryFlags::NEW) || journal.state.version == entries.version_at(position)
     }
 
     /// Writes the collections that need a new journal. Their slots are not locked meanwhile, so they may have further direct writes.
