@@ -119,6 +119,15 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'isochrone_store_flush_lag_seconds{instance="healthy"}', values: 0+0x28 20 0+0x11}
+      - {series: 'isochrone_store_flush_lag_seconds{instance="failing"}', values: 20+0x40}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="IsochroneDiskTooSlow", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{instance="failing"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'isochrone_store_corrupt_total{instance="healthy"}', values: 0+0x40}
       - {series: 'isochrone_store_corrupt_total{instance="failing"}', values: 0+0x10 1+0x30}
     promql_expr_test:

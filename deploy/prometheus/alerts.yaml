@@ -114,6 +114,14 @@ groups:
           summary: Less than 10 % of the volume of {{ $labels.setting }} is free.
           description: Free space or enlarge the volume. A full one rejects new durable data, and shrinks the caches.
 
+      - alert: IsochroneDiskTooSlow
+        expr: isochrone_store_flush_lag_seconds > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The disk cannot keep up with the cache's writes, so a crash would lose more than the last two seconds.
+          description: Use a faster disk, or set disk = false in namespaces whose values need not survive a restart.
+
       - alert: IsochroneMemoryLow
         expr: isochrone_memory_used_bytes / isochrone_memory_limit_bytes > 0.78
         for: 10m

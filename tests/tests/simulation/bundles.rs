@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, join3};
 use isochrone_node::Mutation;
 use tests::redis::Reply;
 use tests::scenario::{Scenario, pause, play};
@@ -111,5 +111,41 @@ fn r4_each_command_runs_once_and_in_order_if_the_home_declines_a_part_of_its_pip
             assert!(value.ends_with("va"));
         };
         join_all((0..KEYS).map(client)).await;
+    });
+}
+
+/// There are more clients than calls in flight, so bundles are in flight and waiting when the home dies.
+#[test]
+fn r4_the_clients_of_a_bundle_whose_home_dies_get_a_value_or_unknown_and_no_write_runs_twice() {
+    play(&plan(None), async |s| {
+        s.settle_with_slots().await;
+        s.set_delay([0, 3], Duration::from_millis(20));
+        let end = Instant::now() + Duration::from_secs(15);
+        let write = async |key: usize| {
+            let mut unknown = 0;
+            let mut sent = 0;
+            while Instant::now() < end {
+                sent += 1;
+                let reply = send(&s, 0, &format!("INCR key{key}")).await.to_string();
+                unknown += usize::from(reply.contains("UNKNOWN"));
+                assert!(reply.contains("UNKNOWN") || reply.parse::<u64>().is_ok_and(|count| count <= sent), "{reply} after {sent}");
+                pause(key as u64 % 5 * 3).await;
+            }
+            assert!(unknown <= 1, "{unknown} unknown outcomes of key {key}");
+            unknown
+        };
+        let read = async |key: usize| {
+            while Instant::now() < end {
+                let reply = send(&s, 0, &format!("STRLEN key{key}")).await.to_string();
+                assert!(reply.parse::<u64>().is_ok(), "{reply}");
+                pause(5).await;
+            }
+        };
+        let crash = async {
+            pause(1_000).await;
+            s.kill(3);
+        };
+        let (unknown, ..) = join3(join_all((0..2 * KEYS).map(write)), join_all((0..KEYS).map(read)), crash).await;
+        assert!(unknown.iter().sum::<usize>() > 1, "no bundle with several writes was lost");
     });
 }

@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone_edge::{Auth, ClientListener, EdgeLimits, FileOptions, ListenerOptions, Object, Right};
+use futures_util::future::BoxFuture;
+use isochrone_edge::{Auth, ClientListener, EdgeLimits, FileOptions, ListenerOptions, Object, Right, Token, TokenRejection, TokenVerifier};
 use isochrone_ident::{Hlc, Incarnation, NodeId, Version};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -186,6 +188,53 @@ async fn the_fast_path_checks_tokens_like_the_slow_path() {
             assert_eq!(fast, slow, "{credentials}{request:?}");
         }
     }
+}
+
+/// Accepts the token `jwt` for reading until it expires, as a verifier that has its result cached.
+#[derive(Debug, Default)]
+struct ExpiringReader {
+    has_expired: AtomicBool,
+    slow_calls: AtomicUsize,
+}
+
+impl TokenVerifier for ExpiringReader {
+    fn verify<'a>(&'a self, text: &'a [u8]) -> BoxFuture<'a, Result<Arc<Token>, TokenRejection>> {
+        self.slow_calls.fetch_add(1, Ordering::Relaxed);
+        Box::pin(async move { self.verify_without_waiting(text).ok_or(TokenRejection::Unknown) })
+    }
+
+    fn verify_without_waiting(&self, text: &[u8]) -> Option<Arc<Token>> {
+        self.current(&Token::hash(std::str::from_utf8(text).ok()?))
+    }
+
+    fn current(&self, sha256: &[u8; 32]) -> Option<Arc<Token>> {
+        let reader = token("jwt", Some("data"), &[Right::Read]);
+        (reader.sha256 == *sha256 && !self.has_expired.load(Ordering::Relaxed)).then(|| Arc::new(reader))
+    }
+}
+
+#[tokio::test]
+async fn the_fast_path_gives_a_verified_token_its_rights_and_rejects_it_on_an_open_connection_once_it_has_expired() {
+    let verifier = Arc::new(ExpiringReader::default());
+    let auth = Auth::tokens(Vec::new());
+    auth.set_verifier(verifier.clone());
+    let (listener, model) = start_with_auth(auth, EdgeLimits::default());
+    model.keys.lock().unwrap().insert(("data".to_owned(), b"a".to_vec()), object(Bytes::from_static(b"secret")));
+    let mut stream = TcpStream::connect(listener.address()).await.unwrap();
+    let mut bytes = Vec::new();
+    let mut send = async |line: &str, token: &str| {
+        stream.write_all(format!("{line} HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {token}\r\n\r\n").as_bytes()).await.unwrap();
+        next_response(&mut stream, &mut bytes, false).await.0
+    };
+    for _ in 0..10 {
+        assert!(send("GET /v1/kv/data/a", "jwt").await.contains("200"));
+    }
+    assert!(verifier.slow_calls.load(Ordering::Relaxed) <= 1, "the reads have not taken the fast path");
+    assert!(send("DELETE /v1/kv/data/a", "jwt").await.contains("403"));
+    assert!(send("GET /v1/kv/data/a", "forged").await.contains("401"));
+    assert!(send("GET /v1/kv/data/a", "jwt").await.contains("200"));
+    verifier.has_expired.store(true, Ordering::Relaxed);
+    assert!(send("GET /v1/kv/data/a", "jwt").await.contains("401"));
 }
 
 #[tokio::test]
