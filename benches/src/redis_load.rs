@@ -75,7 +75,7 @@ impl Load {
         for (flag, number) in [("-p", address.port().into()), ("-r", self.range), ("-P", self.pipeline), ("-n", self.requests)] {
             generator.arg(flag).arg(number.to_string());
         }
-        let csv = process::output(generator.args(self.command.split(' ')), &dir.join("generator.log"), ROUND_TIMEOUT)?;
+        let csv = process::output(generator.args(self.command.split_whitespace()), &dir.join("generator.log"), ROUND_TIMEOUT)?;
         result_in(&csv, self.requests).ok_or_else(|| format!("redis-benchmark printed no figures:\n{csv}").into())
     }
 
