@@ -141,7 +141,7 @@ pub(crate) fn assemble(
         idle: IdleStreams::default(), uses: KeyUses::default(),
         recovery: CacheRecovery::new(&watermarks, &store, cache_host, progress, now.max(stored.last.next())));
     let watermark_exchange = part!(WatermarkExchange uses local, watermarks, operations; owns reports: Mutex::default());
-    let states = part!(StateExchange uses local, watermarks, announcements, operations, store; owns audits: ByteAudits::default());
+    let states = part!(StateExchange uses local, watermarks, announcements, operations, store; owns audits: ByteAudits::default(), collection_turn: Default::default());
     let reads = part!(ReadPath uses local, watermarks, sessions, operations, states, store; owns copies);
     let leases = part!(WriteLeases uses local, watermarks; owns state: LeaseState::default());
     let writes = part!(WritePath uses local, watermarks, sessions, operations, states, reads, leases, store; owns

@@ -96,6 +96,7 @@ impl Service for PeerRouter {
                 wire::CERTIFICATES => return components.serve_certificate_call(from, body.bytes).await,
                 wire::READ => components.reads.serve_read(from, &body, deadline).await,
                 wire::READ_HEDGE => components.reads.serve_hedge(from, &body, deadline).await,
+                wire::READ_UNLESS_LARGE => components.reads.serve_unless_large(from, &body, deadline).await,
                 wire::WRITE_LEASE => components.writes.leases.serve(from, &body),
                 wire::LIST => components.reads.serve_list(&body, deadline).await,
                 wire::COUNT => components.reads.serve_count(&body, CountedKeys::All, deadline).await,
@@ -158,6 +159,9 @@ impl Service for PeerRouter {
             Ok(components) if [wire::RELAY, wire::RELAY_REDIS, wire::RELAY_FILL].contains(&service) => {
                 tokio::spawn(components.serve_relayed(service, channel));
             }
+            Ok(components) if service == wire::COLLECTION => {
+                tokio::spawn(Arc::clone(&components.states).serve_collection(channel));
+            }
             Ok(components) if service == wire::PIECES => {
                 tokio::spawn(components.serve_in_pieces(from.node, channel));
             }
@@ -192,10 +196,11 @@ impl NodeComponents {
     pub(crate) async fn serve_in_pieces(self: Arc<Self>, from: NodeId, channel: Channel) -> Option<()> {
         let (mut out, mut asked) = channel.split();
         let ask = timeout(self.local.options.read_deadline, asked.message()).await.ok()?.ok()??;
+        let deadline = Instant::now() + self.local.options.read_deadline;
         let response = match wire::read::<(ServiceId, Bytes)>(&ask).ok()? {
-            (wire::READ, body) => {
-                self.reads.serve_read(from, &ask.with(body), Instant::now() + self.local.options.read_deadline).await.ok()?
-            }
+            (wire::READ, body) => self.reads.serve_read(from, &ask.with(body), deadline).await.ok()?,
+            (wire::READ_UNLESS_LARGE, body) => self.reads.serve_unless_large(from, &ask.with(body), deadline).await.ok()?,
+            (wire::BACKUP, body) => crate::backup::serve_peer(&self.backup, &ask.with(body)).await.ok()?,
             (service @ (wire::FETCH | wire::FETCH_TABLE), body) => self.slot_fetcher.serve_fetch(service, &ask.with(body)).ok()?,
             (service @ (wire::PULL | wire::PULL_KEYS), body) => self.states.serve_pull(service, from, &ask.with(body)).ok()?,
             _ => return None,

@@ -94,7 +94,7 @@ pub mod internal {
     pub use crate::object::edit::edit;
     pub use crate::object::excerpt::{
         ElementChange, ElementTotals, StoredElement, as_large_collection, continues, edited_part, is_large_collection, missing_elements,
-        require_whole, selection_to_merge, shows_stored_elements,
+        part_beyond, part_with, require_whole, selection_to_merge, shows_stored_elements,
     };
     pub use crate::object::outdated::without_outdated_parts;
     pub use crate::object::unread::Selection;

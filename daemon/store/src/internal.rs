@@ -18,6 +18,7 @@ pub use crate::eventual::cache::{
 };
 pub use crate::eventual::collections::CollectionSnapshot;
 use crate::eventual::job::CommitJob;
+pub use crate::eventual::listing::BoundedPage;
 pub use crate::eventual::lookup::{Access, Lookup, StoredKey};
 use crate::eventual::memory::BorrowedName;
 pub use crate::volume::{VolumeSpace, open_preallocated};
@@ -57,6 +58,15 @@ pub trait ReplicaStore {
     /// Returns an empty value with the version and deadline of a cached value that has no content type. It reads no file, and so may
     /// return `None` for such a value too.
     fn empty_value(&self, slot: Slot, ns: &Namespace, key: &[u8]) -> Option<Record>;
+
+    /// Like [`Store::scan_slot`], but an indexed collection of more than `whole_bytes_max` is only named.
+    fn scan_bounded(
+        &self,
+        slot: Slot,
+        after: Option<&(Namespace, Kind, Key)>,
+        bytes_max: usize,
+        whole_bytes_max: usize,
+    ) -> Result<BoundedPage, ReadError>;
 
     /// Like [`Store::scan_slot`], for garbage collection. It may skip an evictable value that has not expired, unless it has contents from up to
     /// the time that `all_through` returns for its namespace.
@@ -165,7 +175,17 @@ impl ReplicaStore for Store {
         bytes_max: usize,
         all_through: &dyn Fn(&Namespace) -> Hlc,
     ) -> Result<Page, ReadError> {
-        self.scan(slot, after, bytes_max, Some(SweepFilter { now: (self.shared.wall)(), all_through }))
+        Ok(self.scan(slot, after, bytes_max, usize::MAX, Some(SweepFilter { now: (self.shared.wall)(), all_through }))?.page)
+    }
+
+    fn scan_bounded(
+        &self,
+        slot: Slot,
+        after: Option<&(Namespace, Kind, Key)>,
+        bytes_max: usize,
+        whole_bytes_max: usize,
+    ) -> Result<BoundedPage, ReadError> {
+        self.scan(slot, after, bytes_max, whole_bytes_max, None)
     }
 
     fn has_cached_any_key(&self, ns: &Namespace) -> bool {

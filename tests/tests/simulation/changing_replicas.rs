@@ -20,7 +20,7 @@ fn two_per_region(mutation: Option<Mutation>) -> Plan {
 }
 
 /// Daemon 0 leaves its slots to its neighbour 3, or takes them back.
-async fn order_departure(s: &Scenario, order: DepartureOrder) {
+pub(super) async fn order_departure(s: &Scenario, order: DepartureOrder) {
     let leaving = s.world.shape.nodes[0].node;
     s.at(0, async move |node, _| node.departure(leaving, order).await).await.expect("it is accepted");
 }

@@ -14,6 +14,7 @@ mod former_members;
 mod full_caches;
 mod homes;
 mod invalidations;
+mod large_collections;
 mod leftovers;
 mod lifecycle;
 mod membership;

@@ -91,6 +91,7 @@ pub(crate) struct BackupState {
 
 /// The parts of a node that backups read.
 struct BackupContext<'a> {
+    local: &'a LocalNode,
     me: Member,
     cluster: &'a ClusterName,
     cluster_id: ClusterId,
@@ -109,6 +110,7 @@ struct BackupContext<'a> {
 
 fn for_reading(context: &BackupService) -> BackupContext<'_> {
     BackupContext {
+        local: &context.local,
         me: Member { node: context.local.me.node, store: context.local.me.store },
         cluster: &context.local.cluster,
         cluster_id: ClusterId(context.local.council.state().council.0),

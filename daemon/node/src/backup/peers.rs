@@ -53,10 +53,14 @@ impl BackupContext<'_> {
             return Ok(postcard::from_bytes(&self.answer(ask).await?)?);
         }
         let call = |deadline| Call::new(wire::BACKUP, encode(ask), deadline);
+        let page_call = || call(self.options.read_deadline * PAGE_DEADLINES).bulk();
         let call = match ask {
-            PeerRequest::Scan(_) | PeerRequest::Look(..) | PeerRequest::Raise { .. } => {
-                call(self.options.read_deadline * PAGE_DEADLINES).bulk()
+            PeerRequest::Scan(SlotScan { cut: None, .. }) | PeerRequest::Look(None, ..) => {
+                // The record of a collection can exceed a frame.
+                let response = self.local.call_for_states(node, page_call()).await.map_err(|error| error.at(node))?;
+                return Ok(wire::read(&response)?);
             }
+            PeerRequest::Scan(_) | PeerRequest::Look(..) | PeerRequest::Raise { .. } => page_call(),
             // The other half is left for the next message to arrive.
             PeerRequest::Pause { longest, .. } => call(*longest / 2),
             _ => call(self.options.read_deadline),

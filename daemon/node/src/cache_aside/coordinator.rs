@@ -97,7 +97,8 @@ impl FillService {
         let Some(spec) = view.namespace(ns) else { return Err(Refusal::NoSuchNamespace(ns.clone())) };
         check_level(spec, Level::Local)?;
         let slot = ClusterView::slot(ns, key.as_bytes());
-        let wanted = KeyLookup { spec, slot, ns, kind: Kind::Value, key, session, has_token: !session.is_empty(), deadline };
+        let wanted =
+            KeyLookup { spec, slot, ns, kind: Kind::Value, key, session, has_token: !session.is_empty(), refuses_large: false, deadline };
         let began = self.local.now();
         let found = self.reads.find_for_client(Level::Local, &view, &wanted).await?;
         let complete_through = found.age_ms.map_or(0, |age_ms| began.0.saturating_sub(age_ms.saturating_mul(1000)));

@@ -63,7 +63,10 @@ impl LocalNode {
     /// Makes a call that reads key states. If the response exceeds a frame, or a bulk call times out on a healthy link, fetches it again in
     /// pieces. Each piece has its own deadline.
     pub(crate) async fn call_for_states(&self, peer: NodeId, call: Call) -> Result<PeerBytes, ExchangeError> {
-        let (service, body, is_bulk) = (call.service, call.body.clone(), call.class == Traffic::Bulk);
+        let service = call.service;
+        let body = call.body.clone();
+        let is_bulk = call.class == Traffic::Bulk;
+        let piece_timeout = call.deadline.max(self.options.read_deadline);
         match self.mesh.ask(peer, call).await {
             Err(CallError::Refused(reason)) if reason == ANSWER_TOO_LONG => {}
             Err(CallError::Deadline { sent: true })
@@ -74,7 +77,7 @@ impl LocalNode {
         out.send(wire::encode(&(service, body))).await?;
         let mut whole = Vec::new();
         loop {
-            match timeout(self.options.read_deadline, response.message()).await {
+            match timeout(piece_timeout, response.message()).await {
                 Ok(Ok(Some(piece))) if piece.is_empty() => return Ok(piece.with(whole.into())),
                 Ok(Ok(Some(piece))) => gather(&mut whole, &piece, self.options.frame_bytes)?,
                 _ => return Err(ExchangeError::Protocol("a multi-frame response was interrupted")),

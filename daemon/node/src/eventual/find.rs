@@ -16,11 +16,12 @@ use isochrone_replica::{Record, Session};
 use isochrone_store::internal::{Access, ReplicaStore};
 use tokio::time::Instant;
 
-use super::copies::{CopiedKey, CopyNeeds, FetchResult};
+use super::copies::{COPIED_COLLECTION_BYTES_MAX, CopiedKey, CopyNeeds, FetchResult};
 use crate::cluster::sessions::not_caught_up;
 use crate::cluster::view::ClusterView;
 use crate::eventual::read::ReadPath;
 use crate::options::Mutation;
+use crate::wire::error::ExchangeError;
 use crate::wire::{self, CopyRequest, ReadRequest, ReadResponse};
 
 /// How long a lagging replica waits to catch up before it queries other replicas, or responds to a peer with what it has.
@@ -36,6 +37,8 @@ pub(crate) struct KeyLookup<'a> {
     pub(crate) session: &'a Session,
     /// Whether the session is a client's token. Any daemon may have pruned that, even to nothing (E9).
     pub(crate) has_token: bool,
+    /// Whether a large collection at another daemon fails the lookup with [`Refusal::ValueTooLarge`], instead of being fetched (R16).
+    pub(crate) refuses_large: bool,
     pub(crate) deadline: Instant,
 }
 
@@ -107,11 +110,15 @@ impl ReadPath {
     /// Fetches the state of a key that this node does not replicate, and merges its own undelivered write.
     pub(super) async fn fetch(&self, view: &ClusterView, wanted: &KeyLookup<'_>) -> Result<FetchResult, Refusal> {
         loop {
+            if wanted.refuses_large && self.copies.large.contains(&wanted.name()) {
+                return Err(Refusal::ValueTooLarge { bytes_max: COPIED_COLLECTION_BYTES_MAX as u64 });
+            }
             let own = self.undelivered_record(wanted)?;
             match self.query_replicas(view, wanted, true).await {
                 // It was delivered during the request, so the replica may have either not received it yet or already dropped its tombstone.
                 Ok(response) if response.record.is_none() && own.as_ref().is_some_and(|own| self.is_leftover(wanted, own)) => {}
                 Ok(response) => return Ok(Ok(ReadResponse { record: join(own, response.record), ..response })),
+                Err(ExchangeError::LargeCollection) => self.copies.large.insert(&wanted.name()),
                 Err(detail) => return Ok(Err(detail.to_string())),
             }
         }

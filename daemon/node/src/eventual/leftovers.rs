@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use isochrone_ident::{Hlc, Kind, Slot};
-use isochrone_replica::internal::{string_of, without_outdated_parts};
+use isochrone_ident::{Hlc, Kind, Slot, Version};
+use isochrone_replica::internal::{Selection, edited_part, string_of, without_outdated_parts};
 use isochrone_replica::{Entry, Record};
-use isochrone_store::internal::ReplicaStore;
+use isochrone_store::internal::{Access, BoundedPage, ReplicaStore};
 
+use super::collection_streams::stored_key;
 use super::merge::RecordToDrop;
 use super::pull::RecordName;
 use super::slot_fetcher::{SlotCursor, SlotFetcher};
@@ -28,18 +29,31 @@ pub(super) struct Leftovers {
 }
 
 impl SlotFetcher {
-    /// Visits this node's records in the range of a page that begins after `after`.
-    fn visit_local_records(&self, after: &SlotCursor, page: &SlotPage, mut visit: impl FnMut(&Entry)) -> Result<(), ExchangeError> {
+    /// Visits this node's records in the range of a page that begins after `after`, except for the `streamed` ones.
+    fn visit_local_records(
+        &self,
+        after: &SlotCursor,
+        page: &SlotPage,
+        streamed: &[RecordName],
+        mut visit: impl FnMut(&Entry),
+    ) -> Result<(), ExchangeError> {
         if self.store.slot_totals(page.slot).keys == 0 {
             return Ok(());
         }
-        let in_range = |e: &Entry| page.next.as_ref().is_none_or(|(ns, kind, key)| (&e.ns, e.kind, &e.key) <= (ns, *kind, key));
+        let is_wanted = |name: &RecordName| page.next.as_ref().is_none_or(|last| name <= last) && !streamed.contains(name);
+        let page_bytes = self.local.options.page_bytes;
+        let whole_bytes_max = self.states.whole_collection_bytes_max();
         let mut place = after.clone();
         loop {
-            let own = self.store.scan_slot(page.slot, place.as_ref(), self.local.options.page_bytes)?;
-            own.entries.iter().filter(|e| in_range(e)).for_each(&mut visit);
+            let BoundedPage { page: own, omitted } = self.store.scan_bounded(page.slot, place.as_ref(), page_bytes, whole_bytes_max)?;
+            own.entries.iter().filter(|entry| is_wanted(&(entry.ns.clone(), entry.kind, entry.key.clone()))).for_each(&mut visit);
+            for (ns, kind, key) in omitted.into_iter().filter(is_wanted) {
+                if let Some(record) = self.store.peek(page.slot, &ns, kind, key.as_bytes())? {
+                    visit(&Entry { ns, kind, key, record });
+                }
+            }
             match own.next {
-                Some(next) if own.entries.last().is_some_and(in_range) => place = Some(next),
+                Some(next) if page.next.as_ref().is_none_or(|last| next < *last) => place = Some(next),
                 _ => return Ok(()),
             }
         }
@@ -54,6 +68,7 @@ impl SlotFetcher {
         namespaces: &TableNamespaces,
         after: &SlotCursor,
         page: &SlotPage,
+        streamed: &[RecordName],
         stable: Hlc,
         found: &mut Leftovers,
     ) -> Result<(), ExchangeError> {
@@ -61,15 +76,11 @@ impl SlotFetcher {
         let now = self.local.now();
         let skew_ms = self.local.options.clock.ahead_ms_max;
         let view = self.local.view.load();
-        self.visit_local_records(after, page, |Entry { ns, kind, key, record }| {
+        self.visit_local_records(after, page, streamed, |Entry { ns, kind, key, record }| {
             if !namespaces.contains(ns) {
                 return;
             }
-            // A new member with a slow clock may have written below the stable time.
-            if record.version.node == self.local.id()
-                && record.version.hlc > self.watermarks.delivered_through()
-                && record.version.hlc <= stable
-            {
+            if self.is_undelivered_below(record.version, stable) {
                 return;
             }
             let source = fetched.get(&(ns, *kind, key)).copied();
@@ -79,13 +90,44 @@ impl SlotFetcher {
             if record.version.hlc <= stable && (is_replaced || (source.is_none() && !is_unspent())) {
                 found.to_drop.push((page.slot, ns.clone(), *kind, key.clone(), record.version));
             }
-            // The source drops the contents of an expired key, although a region may have extended it (C7).
-            let has_expired =
-                source.and_then(Record::as_object).and_then(|object| object.effective().deadline()).is_some_and(|at| at < now);
-            if is_joining && *kind == Kind::Value && !has_expired && !self.local.options.has_planted_bug(Mutation::KeepOutdatedParts) {
+            if is_joining && *kind == Kind::Value && self.shows_removals(source) {
                 found.values.push((page.slot, (ns.clone(), *kind, key.clone()), source.cloned()));
             }
         })
+    }
+
+    /// A new member with a slow clock may have written below the stable time.
+    fn is_undelivered_below(&self, version: Version, stable: Hlc) -> bool {
+        version.node == self.local.id() && version.hlc > self.watermarks.delivered_through() && version.hlc <= stable
+    }
+
+    /// Whether what the source lacks of a value was removed. It drops the contents of an expired key, although a region may have extended
+    /// it (C7).
+    fn shows_removals(&self, source: Option<&Record>) -> bool {
+        let deadline = source.and_then(Record::as_object).and_then(|object| object.effective().deadline());
+        deadline.is_none_or(|at| at >= self.local.now()) && !self.local.options.has_planted_bug(Mutation::KeepOutdatedParts)
+    }
+
+    /// Reduces this node's record of a streamed collection to what is not stable yet. The stream brings back the rest, if that still exists.
+    pub(super) async fn keep_recent_parts(&self, name: &RecordName, first_part: &Record, stable: Hlc) -> Result<(), ExchangeError> {
+        if !self.shows_removals(Some(first_part)) {
+            return Ok(());
+        }
+        let (ns, kind, key) = name;
+        for _ in 0..ATTEMPTS_MAX {
+            let mut selection = Selection::default();
+            selection.changed_from = Some(stable.next());
+            let recent_part = |record: &Record| Record { version: record.version, ..edited_part(record.clone(), stable.next()) };
+            let recent = self.store.with_record(stored_key(name), Access::Peek, selection, recent_part)?;
+            let Some(recent) = recent.filter(|recent| !self.is_undelivered_below(recent.version, stable)) else { return Ok(()) };
+            let Ok(merged) = recent.clone().merge(first_part.clone()) else { return Ok(()) };
+            let record = without_outdated_parts(&merged, Some(first_part), stable).unwrap_or(merged);
+            let replacement = self.states.placed(Entry { ns: ns.clone(), kind: *kind, key: key.clone(), record });
+            if self.store.replace(vec![(replacement, recent)]).await? > 0 {
+                return Ok(());
+            }
+        }
+        Err(ExchangeError::Unavailable("a key with outdated parts keeps changing"))
     }
 
     /// Call this once the pages are merged.

@@ -128,7 +128,7 @@ impl ReadPath {
         }
         let Some(spec) = majority.view.namespace(&request.ns) else { return Ok(None) };
         let (ns, kind) = (&request.ns, request.kind);
-        let wanted = KeyLookup { spec, slot, ns, kind, key, session: &Session::default(), has_token: true, deadline };
+        let wanted = KeyLookup { spec, slot, ns, kind, key, session: &Session::default(), has_token: true, refuses_large: false, deadline };
         let found = self.find_at_majority(majority.view, &wanted).await?;
         Ok(found.record.and_then(|record| self.listed(kind, key, &self.local.flushes.apply(ns, key.as_bytes(), record))))
     }

@@ -40,6 +40,8 @@ pub(crate) struct StateExchange {
     pub(crate) store: Store,
     pub(crate) operations: Arc<OperationLog>,
     pub(crate) audits: ByteAudits,
+    /// Held while a collection is received in parts, which bounds the memory that this takes.
+    pub(crate) collection_turn: tokio::sync::Mutex<()>,
 }
 
 /// What peers' evictable records need besides being stored.

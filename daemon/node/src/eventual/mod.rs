@@ -7,6 +7,7 @@ mod batch_commit;
 pub(crate) mod cache;
 mod change_order;
 pub(crate) mod cluster_watermarks;
+mod collection_streams;
 mod compression;
 pub(crate) mod copies;
 pub(crate) mod count;

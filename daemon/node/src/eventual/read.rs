@@ -112,6 +112,7 @@ impl ReadPath {
             key: &command.key,
             session: &session,
             has_token: command.session.is_some(),
+            refuses_large: false,
             deadline: command.deadline,
         };
         let found = self.find_for_client(command.level, view, &wanted).await?;
@@ -173,8 +174,17 @@ impl ReadPath {
         let session = self.sessions.session_of(command.session.as_ref().map(SessionToken::as_str))?;
         let slot = ClusterView::slot(&command.ns, command.key.as_bytes());
         let (ns, kind, key) = (&command.ns, command.kind, &command.key);
-        let wanted =
-            KeyLookup { spec, slot, ns, kind, key, session: &session, has_token: command.session.is_some(), deadline: command.deadline };
+        let wanted = KeyLookup {
+            spec,
+            slot,
+            ns,
+            kind,
+            key,
+            session: &session,
+            has_token: command.session.is_some(),
+            refuses_large: false,
+            deadline: command.deadline,
+        };
         let found = self.find_for_client(command.level, &view, &wanted).await?;
         let receipt = self.receipt(&found, session);
         let expires_at = found.record.as_ref().and_then(Record::expires_at);

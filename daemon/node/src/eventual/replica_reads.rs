@@ -8,10 +8,13 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use isochrone_gossip::{Call, PeerBytes, ServiceId, Traffic};
 use isochrone_ident::{Key, Kind, Namespace, NodeId};
+use isochrone_replica::internal::is_large_collection;
 use isochrone_replica::{Opening, Record};
+use isochrone_store::internal::{Access, Lookup, StoredKey};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
+use super::copies::COPIED_COLLECTION_BYTES_MAX;
 use super::find::{CATCH_UP_WAIT, KeyLookup};
 use crate::cluster::clock::millis;
 use crate::cluster::format::REMOTE_CACHING;
@@ -84,6 +87,7 @@ impl ReadPath {
                     may_omit_state = false;
                     hedge_at = Instant::now() + self.transfer_time(nearest, bytes);
                 }
+                Ok(Some((_, Ok(HedgeResponse::Collection)))) => return Err(ExchangeError::LargeCollection),
                 Ok(Some((_, Err(failure)))) => {
                     failures.push(failure.to_string());
                     hedge_at = Instant::now();
@@ -115,11 +119,13 @@ impl ReadPath {
         deadline: Instant,
     ) -> Result<HedgeResponse, ExchangeError> {
         let request = wanted.request(if copies { self.copy_request(node, &wanted.name()) } else { None });
-        let response = if is_hedge {
+        let response = if is_hedge || wanted.refuses_large {
+            let service = if is_hedge { wire::READ_HEDGE } else { wire::READ_UNLESS_LARGE };
             let sent = Instant::now();
-            match self.call_replica(node, wire::READ_HEDGE, request, deadline).await? {
+            match self.call_replica(node, service, request, deadline).await? {
                 HedgeResponse::Whole(response) => aged(response, sent),
-                large @ HedgeResponse::Large(_) => return Ok(large),
+                HedgeResponse::Collection if !wanted.refuses_large => return Err(ExchangeError::Protocol("the state was left out")),
+                omitted => return Ok(omitted),
             }
         } else {
             self.read_from_replica(node, request, deadline).await?
@@ -148,18 +154,46 @@ impl ReadPath {
 
     /// Serves [`wire::READ`].
     pub(crate) async fn serve_read(&self, from: NodeId, body: &PeerBytes, deadline: Instant) -> Result<Bytes, ExchangeError> {
-        Ok(wire::encode(&self.read_for_peer(from, &wire::read(body)?, deadline).await?))
+        let request = wire::read(body)?;
+        self.prepare_read(from, &request, deadline).await?;
+        Ok(wire::encode(&self.read_for_peer(from, &request)?))
+    }
+
+    /// Serves [`wire::READ_UNLESS_LARGE`].
+    pub(crate) async fn serve_unless_large(&self, from: NodeId, body: &PeerBytes, deadline: Instant) -> Result<Bytes, ExchangeError> {
+        let request = wire::read(body)?;
+        self.prepare_read(from, &request, deadline).await?;
+        if self.collection_bytes(&request)? > COPIED_COLLECTION_BYTES_MAX {
+            return Ok(wire::encode(&HedgeResponse::Collection));
+        }
+        Ok(wire::encode(&HedgeResponse::Whole(self.read_for_peer(from, &request)?)))
     }
 
     /// Serves [`wire::READ_HEDGE`].
     pub(crate) async fn serve_hedge(&self, from: NodeId, body: &PeerBytes, deadline: Instant) -> Result<Bytes, ExchangeError> {
-        let response = self.read_for_peer(from, &wire::read(body)?, deadline).await?;
+        let request = wire::read(body)?;
+        self.prepare_read(from, &request, deadline).await?;
+        let bytes = self.collection_bytes(&request)?;
+        if bytes > HEDGE_BYTES_MAX {
+            return Ok(wire::encode(&HedgeResponse::Large(bytes as u64)));
+        }
+        let response = self.read_for_peer(from, &request)?;
         let bytes = response.record.as_ref().map_or(0, Record::bytes);
         Ok(wire::encode(&if bytes > HEDGE_BYTES_MAX { HedgeResponse::Large(bytes as u64) } else { HedgeResponse::Whole(response) }))
     }
 
-    /// Reads a key once this node has every write that the session has seen.
-    async fn read_for_peer(&self, from: NodeId, request: &ReadRequest, deadline: Instant) -> Result<ReadResponse, ExchangeError> {
+    /// The size of a large collection, whose elements are not read for that. Zero for any other key.
+    fn collection_bytes(&self, ReadRequest { ns, kind, key, .. }: &ReadRequest) -> Result<usize, ExchangeError> {
+        let name = StoredKey { slot: ClusterView::slot(ns, key.as_bytes()), ns, kind: *kind, key: key.as_bytes() };
+        Ok(match self.store.lookup(name, Access::Peek, true)? {
+            Lookup::Indexed(collection) => collection.bytes(),
+            Lookup::Hit(record) if is_large_collection(&record) => record.bytes(),
+            _ => 0,
+        })
+    }
+
+    /// Waits until this node has every write that the session has seen, and has the key in memory.
+    async fn prepare_read(&self, from: NodeId, request: &ReadRequest, deadline: Instant) -> Result<(), ExchangeError> {
         self.local.home.delay_read(deadline).await;
         self.sessions.catch_up(&request.session, deadline).await.map_err(ExchangeError::Behind)?;
         let slot = ClusterView::slot(&request.ns, request.key.as_bytes());
@@ -170,6 +204,10 @@ impl ReadPath {
         if let Some(spec) = view.namespace(&request.ns).filter(|spec| view.reads_here(spec, slot)) {
             self.complete(spec, request.kind, &request.key, from != self.local.id() && !view.neighbours.contains(&from)).await;
         }
+        Ok(())
+    }
+
+    fn read_for_peer(&self, from: NodeId, request: &ReadRequest) -> Result<ReadResponse, ExchangeError> {
         self.read_with_ticket(from, &request.ns, request.kind, &request.key, request.copy.map(|copy_request| copy_request.opening))
     }
 

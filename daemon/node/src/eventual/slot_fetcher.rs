@@ -21,9 +21,11 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use isochrone_council::{Command, Role, SlotClass};
 use isochrone_gossip::{Call, PeerBytes, ServiceId, Traffic};
-use isochrone_ident::{Epoch, Key, Kind, Namespace, NodeId, Slot, lock};
+use isochrone_ident::{Epoch, Hlc, Key, Kind, Namespace, NodeId, Slot, lock};
 use isochrone_store::Store;
+use isochrone_store::internal::{BoundedPage, ReplicaStore};
 
+use crate::cluster::format::INDEXED_COLLECTIONS;
 use crate::cluster::layout::{ReplicaLayout, TableLayouts, TableNamespaces};
 use crate::cluster::local::LocalNode;
 use crate::cluster::view::ClusterView;
@@ -31,7 +33,7 @@ use crate::cluster::watermarks::MemberWatermarks;
 use crate::eventual::announcements::is_announced;
 use crate::eventual::leftovers::Leftovers;
 use crate::eventual::merge::StateExchange;
-use crate::eventual::pull::NAMES_MAX;
+use crate::eventual::pull::{NAMES_MAX, RecordName};
 use crate::eventual::repair::AntiEntropy;
 use crate::wire::error::ExchangeError;
 use crate::wire::{self, FetchRequest, FetchResponse, FilledRequest, FilledResponse, SlotPage};
@@ -301,17 +303,42 @@ async fn fetch_from(
         let _hold = context.watermarks.hold_tombstones();
         let stable = context.watermarks.highest_stable();
         let request = FetchRequest { slots: slots.iter().copied().collect(), after: after.clone(), epoch };
-        let mut response = fetch(context, source, request, namespaces).await?;
+        let (mut response, streamed) = fetch(context, source, request, namespaces).await?;
         // The source may be a new member, which has yet to learn the stable time.
         response.stable_through = response.stable_through.max(stable);
         let bytes: usize = response.pages.iter().flat_map(|p| &p.entries).map(|e| e.record.bytes() + e.key.as_bytes().len()).sum();
         let remote_strings = context.states.strings_read_elsewhere(response.pages.iter().flat_map(|page| &page.entries));
-        after = commit_pages(context, source, namespaces, slots, after, response).await?;
+        for name in &streamed {
+            Box::pin(fetch_collection(context, source, name, response.stable_through)).await?;
+        }
+        after = commit_pages(context, source, namespaces, slots, after, response, &streamed).await?;
         pace(context, bytes).await;
         // C8: without their bytes, the new replica would turn its region's hits into misses.
         for names in remote_strings.chunks(NAMES_MAX) {
             pace(context, context.states.fill_remote_strings(None, names.to_vec()).await).await;
         }
+    }
+    Ok(())
+}
+
+/// Fetches a large collection that a page has left out (R16). The source has every write up to `stable`.
+async fn fetch_collection(context: &SlotFetcher, source: NodeId, name: &RecordName, stable: Hlc) -> Result<(), ExchangeError> {
+    let states = &context.states;
+    if !states.may_store_parts(name) {
+        let (lacking, bytes) = states.pull_collection(source, name).await?;
+        states.merge(Some(source), Vec::from_iter(lacking)).await?;
+        pace(context, bytes).await;
+        return Ok(());
+    }
+    let mut parts = states.open_collection(source, name).await?;
+    let mut is_first = true;
+    while let Some(part) = parts.next().await? {
+        if std::mem::take(&mut is_first) {
+            context.keep_recent_parts(name, &part.record, stable).await?;
+        }
+        let bytes = part.record.bytes();
+        states.merge(Some(source), vec![part]).await?;
+        pace(context, bytes).await;
     }
     Ok(())
 }
@@ -331,6 +358,7 @@ async fn commit_pages(
     slots: &mut VecDeque<Slot>,
     after: SlotCursor,
     response: FetchResponse,
+    streamed: &[RecordName],
 ) -> Result<SlotCursor, ExchangeError> {
     let (mut place, mut full) = (after, 0);
     let mut entries = Vec::new();
@@ -342,7 +370,7 @@ async fn commit_pages(
         if slots.get(full) != Some(&page.slot) {
             return Err(ExchangeError::Protocol("the response has a slot's page out of order"));
         }
-        context.find_leftovers(namespaces, &place, &page, response.stable_through, &mut leftovers)?;
+        context.find_leftovers(namespaces, &place, &page, streamed, response.stable_through, &mut leftovers)?;
         entries.extend(page.entries);
         place = page.next;
         if place.is_some() {
@@ -359,20 +387,21 @@ async fn commit_pages(
     Ok(place)
 }
 
+/// Also returns the names of the large collections that the pages leave out.
 async fn fetch(
     context: &SlotFetcher,
     source: NodeId,
     request: FetchRequest,
     namespaces: &TableNamespaces,
-) -> Result<FetchResponse, ExchangeError> {
-    let (service, body) = if *namespaces == TableNamespaces::ALL {
+) -> Result<(FetchResponse, Vec<RecordName>), ExchangeError> {
+    let (service, body) = if *namespaces == TableNamespaces::ALL && !context.local.has_format(INDEXED_COLLECTIONS) {
         (wire::FETCH, wire::encode(&request))
     } else {
         (wire::FETCH_TABLE, wire::encode(&(request, namespaces)))
     };
     let call = Call { service, class: Traffic::Bulk, deadline: context.local.options.read_deadline, body, retries: true };
     let bytes = context.local.call_for_states(source, call).await?;
-    wire::read(&bytes)
+    if service == wire::FETCH { Ok((wire::read(&bytes)?, Vec::new())) } else { wire::read(&bytes) }
 }
 
 impl SlotFetcher {
@@ -398,22 +427,27 @@ impl SlotFetcher {
         // Read before the scan, so that the scan contains every stable write or one that supersedes it.
         let stable_through = self.watermarks.highest_stable();
         let (mut after, mut left, mut pages) = (request.after, self.local.options.page_bytes, Vec::new());
+        let whole_bytes_max = if service == wire::FETCH { usize::MAX } else { self.states.whole_collection_bytes_max() };
+        let is_wanted = |ns: &Namespace| !view.is_removed(ns) && namespaces.contains(ns);
+        let mut streamed = Vec::new();
         for slot in request.slots {
             let after = after.take();
             // Scanning an empty slot reads the next slot's first record. That record may be large, and a thousand slots may all read it.
-            let mut page = match self.store.slot_totals(slot).keys {
-                0 => isochrone_store::Page::default(),
-                _ => self.store.scan_slot(slot, after.as_ref(), left)?,
+            let BoundedPage { mut page, omitted } = match self.store.slot_totals(slot).keys {
+                0 => BoundedPage::default(),
+                _ => self.store.scan_bounded(slot, after.as_ref(), left, whole_bytes_max)?,
             };
+            streamed.extend(omitted.into_iter().filter(|(ns, ..)| is_wanted(ns)));
             left = left.saturating_sub(page.entries.iter().map(|e| e.record.bytes() + e.key.as_bytes().len()).sum());
-            page.entries.retain(|entry| !view.is_removed(&entry.ns) && namespaces.contains(&entry.ns));
+            page.entries.retain(|entry| is_wanted(&entry.ns));
             let is_partial = page.next.is_some();
             pages.push(SlotPage { slot, entries: page.entries, next: page.next });
             if is_partial || left == 0 {
                 break;
             }
         }
-        Ok(wire::encode(&FetchResponse { pages, stable_through }))
+        let response = FetchResponse { pages, stable_through };
+        Ok(if service == wire::FETCH { wire::encode(&response) } else { wire::encode(&(response, streamed)) })
     }
 
     /// Reports the filled slots to the council leader, which drives the move.

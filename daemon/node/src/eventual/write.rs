@@ -103,7 +103,17 @@ impl WritePath {
         let taken = self.commit_locally(&view, command, options).await?;
         let Some(spec) = view.namespace(&ns) else { return Err(Refusal::NoSuchNamespace(ns)) };
         let slot = ClusterView::slot(&ns, key.as_bytes());
-        let wanted = KeyLookup { spec, slot, ns: &ns, kind: Kind::Value, key: &key, session: &taken.session, has_token: true, deadline };
+        let wanted = KeyLookup {
+            spec,
+            slot,
+            ns: &ns,
+            kind: Kind::Value,
+            key: &key,
+            session: &taken.session,
+            has_token: true,
+            refuses_large: false,
+            deadline,
+        };
         self.confirm(&view, &wanted, taken.logged).await?;
         Ok(self.written(taken, level))
     }

@@ -149,7 +149,9 @@ impl RedisPath {
         for key in shape.keys.iter() {
             let (spec, slot, place) = router.locate(key.as_bytes())?;
             is_moving = is_moving || self.is_home_moving(&view, spec, slot);
-            needs_home = needs_home || matches!(place, KeyPlace::Remote(home) if self.reads_at_home(&view, spec, slot, home));
+            if let KeyPlace::Remote(home) = place {
+                needs_home = needs_home || self.reads_at_home(&view, spec, slot, home) || self.is_known_as_large(spec, key);
+            }
             places = Some(places.map_or([place; 2], |[first, last]| [first.min(place), last.max(place)]));
         }
         let route = match places {

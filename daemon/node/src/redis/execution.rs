@@ -18,6 +18,7 @@ use super::home_locks::HomeLocks;
 use super::interpreters::{interpreter_for, run_long};
 use super::keyspace::{BatchKeys, Missing};
 use super::listing::ListingRequest;
+use super::loading::ReadMode;
 use super::local::LoadedKey;
 use super::messages::UnderLocks;
 use super::router::{KeyPlace, KeyRouter};
@@ -166,7 +167,8 @@ impl RedisPath {
 
     pub(super) async fn key_version_at(self: &Arc<Self>, router: KeyRouter<'_>, key: &Key, place: KeyPlace) -> Result<KeyVersion, Refusal> {
         let spec = spec_of(router.view, router.database.namespace_of(key.as_bytes()))?;
-        let loaded = router.read_at(self, LoadedKey::missing(spec, key.clone()), place, true, Instant::now() + BATCH_TIMEOUT).await?;
+        let loaded =
+            router.read_at(self, LoadedKey::missing(spec, key.clone()), place, ReadMode::Exact, Instant::now() + BATCH_TIMEOUT).await?;
         let version = loaded.version(self.now_ms());
         self.unload(loaded);
         Ok(version)

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use isochrone_command::RedisDatabase;
 use isochrone_config::NamespaceSpec;
 use isochrone_gossip::{Liveness, Peer};
-use isochrone_ident::{Hlc, Key, NodeId, SLOTS, Slot, lock};
+use isochrone_ident::{Hlc, Key, Kind, NodeId, SLOTS, Slot, lock};
 use isochrone_replica::Session;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
@@ -15,6 +15,7 @@ use super::RedisPath;
 use super::messages::RedisRequest;
 use crate::cluster::format::EVICTIONS;
 use crate::cluster::view::ClusterView;
+use crate::eventual::copies::CopiedKey;
 use crate::options::Mutation;
 
 /// The daemon to which a write was forwarded, and its clock afterwards.
@@ -126,6 +127,11 @@ impl RedisPath {
     /// no copies.
     pub(super) fn reads_at_home(&self, view: &ClusterView, spec: &NamespaceSpec, slot: Slot, home: NodeId) -> bool {
         self.is_in_region(view, home) || view.reads_here(spec, slot)
+    }
+
+    /// Whether a key in another region was recently too large for a read copy (R16).
+    pub(super) fn is_known_as_large(&self, spec: &NamespaceSpec, key: &Key) -> bool {
+        self.reads.copies.large.contains(&CopiedKey { ns: &spec.name, kind: Kind::Value, key: key.as_bytes() })
     }
 
     /// Whether a daemon that does not respond may only have stalled.

@@ -11,11 +11,12 @@ use isochrone_redis::internal::BatchProgress;
 use isochrone_replica::Session;
 use tokio::time::{Instant, sleep};
 
-use super::execution::{Executed, Execution, Interruption, StrongRead};
+use super::execution::{Executed, Execution, Interruption, Role, StrongRead};
 use super::home_locks::{HomeLocks, LockOptions, LockedKeys, OUT_OF_ORDER_WAIT, WantedRecords};
 use super::local::LoadedKey;
 use super::router::{KeyPlace, KeyRouter};
 use super::{RedisPath, records, strong};
+use crate::cluster::format::INDEXED_COLLECTIONS;
 use crate::cluster::format::REDIS_LISTS;
 use crate::cluster::view::ClusterView;
 use crate::eventual::find::KeyLookup;
@@ -26,26 +27,46 @@ const CONCURRENT_LOADS: usize = 64;
 /// The pause before a read is retried, while only a stalled home has this daemon's last write (R3).
 const SESSION_RETRY: Duration = Duration::from_millis(100);
 
+/// How a key is read without a lock.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadMode {
+    Plain,
+    /// A read copy does not replace a home in another region, and a missing strong key has a version.
+    Exact,
+    /// A large collection in another region is not fetched. The read fails, and the batch is then routed to its home (R16).
+    UnlessLarge,
+}
+
 impl<'a> KeyRouter<'a> {
     /// Reads a key without locking it.
     pub(super) async fn read(&self, path: &Arc<RedisPath>, key: &Key, deadline: Instant) -> Result<LoadedKey<'a>, Refusal> {
         let (spec, _, place) = self.locate(key.as_bytes())?;
-        self.read_at(path, LoadedKey::missing(spec, key.clone()), place, false, deadline).await
+        self.read_at(path, LoadedKey::missing(spec, key.clone()), place, ReadMode::Plain, deadline).await
     }
 
-    /// With `is_exact`, a read copy does not replace a home in another region, and a missing strong key has a version.
     pub(super) async fn read_at(
         &self,
         path: &Arc<RedisPath>,
         mut loaded: LoadedKey<'a>,
         place: KeyPlace,
-        is_exact: bool,
+        mode: ReadMode,
         deadline: Instant,
     ) -> Result<LoadedKey<'a>, Refusal> {
+        let is_exact = mode == ReadMode::Exact;
         let LoadedKey { spec, slot, .. } = loaded;
         let key = loaded.key.clone();
         let session = Session::default();
-        let wanted = KeyLookup { spec, slot, ns: &spec.name, kind: Kind::Value, key: &key, session: &session, has_token: false, deadline };
+        let wanted = KeyLookup {
+            spec,
+            slot,
+            ns: &spec.name,
+            kind: Kind::Value,
+            key: &key,
+            session: &session,
+            has_token: false,
+            refuses_large: false,
+            deadline,
+        };
         match place {
             KeyPlace::Local => {
                 path.reads.complete(spec, Kind::Value, &key, false).await;
@@ -65,7 +86,8 @@ impl<'a> KeyRouter<'a> {
         }
         let found = loop {
             let session = path.session_for(slot);
-            match path.reads.find(self.view, &KeyLookup { session: &session, ..wanted }).await {
+            match path.reads.find(self.view, &KeyLookup { session: &session, refuses_large: mode == ReadMode::UnlessLarge, ..wanted }).await
+            {
                 Err(Refusal::SessionNotCaughtUp { .. }) if Instant::now() + SESSION_RETRY < deadline => sleep(SESSION_RETRY).await,
                 found => break found?,
             }
@@ -340,13 +362,21 @@ impl<'a> Execution<'a> {
         let Self { path, deadline, ref shape, .. } = *self;
         let router = self.keys.router;
         let has_watches = !self.batch.watched.is_empty();
+        let may_reroute = self.role == Role::Coordinator && !shape.may_write && path.local.has_format(INDEXED_COLLECTIONS);
         let read = |(place, mut missing): (KeyPlace, LoadedKey<'a>)| async move {
             if shape.overwrites {
-                return Ok::<_, Refusal>((place, missing));
+                return Ok::<_, Interruption>((place, missing));
             }
             let is_exact = is_exact || (has_watches && place == KeyPlace::Strong);
-            let read = router.read_at(path, LoadedKey::missing(missing.spec, missing.key.clone()), place, is_exact, deadline).await;
+            // A batch that comes back here, for example because its keys have several homes, needs the whole collection.
+            let mode = match place {
+                _ if is_exact => ReadMode::Exact,
+                KeyPlace::Remote(_) if may_reroute && !path.is_known_as_large(missing.spec, &missing.key) => ReadMode::UnlessLarge,
+                _ => ReadMode::Plain,
+            };
+            let read = router.read_at(path, LoadedKey::missing(missing.spec, missing.key.clone()), place, mode, deadline).await;
             let mut loaded = match read {
+                Err(Refusal::ValueTooLarge { .. }) if mode == ReadMode::UnlessLarge => return Err(Interruption::Ended(Executed::Moved)),
                 // A partitioned region can still delete a key that it knows nothing about.
                 Err(_) if shape.needs_no_state && place == KeyPlace::Unreachable => {
                     path.load_unread(router.view, &mut missing);

@@ -103,7 +103,7 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a daemon that has not heard of cluster format 3 waits for the other members to report it.
 const FORMAT_WAIT: Duration = Duration::from_secs(1);
 const SCRIPT_CACHE_BYTES: usize = 16 << 20;
-/// A collection is repaired and backed up as one record, which takes a few hundred bytes of memory per element.
+/// A collection is backed up as one record, which takes a few hundred bytes of memory per element.
 const ELEMENTS_MAX: usize = 1_000_000;
 /// The same until the upgrade from 0.5.0 is finished.
 const UNINDEXED_ELEMENTS_MAX: usize = 100_000;

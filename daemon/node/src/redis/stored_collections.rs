@@ -19,8 +19,8 @@ pub(super) fn refusal_of_read(error: &ReadError) -> Refusal {
     Refusal::Internal { detail: error.to_string().into() }
 }
 
-fn failed(error: ReadError) -> ReadFailed {
-    ReadFailed(refusal_of_read(&error).to_redis_error())
+fn failed(error: &ReadError) -> ReadFailed {
+    ReadFailed(refusal_of_read(error).to_redis_error())
 }
 
 /// The live elements of a snapshot.
@@ -50,11 +50,11 @@ impl StoredItems for SnapshotItems {
     }
 
     fn get(&self, name: &[u8]) -> Result<Option<StoredItem>, ReadFailed> {
-        Ok(self.snapshot.get(self.kind, name).map_err(failed)?.as_ref().and_then(item_of))
+        Ok(self.snapshot.get(self.kind, name).map_err(|error| failed(&error))?.as_ref().and_then(item_of))
     }
 
     fn count_below(&self, cursor: u64) -> Result<usize, ReadFailed> {
-        self.snapshot.count_below(cursor).map_err(failed)
+        self.snapshot.count_below(cursor).map_err(|error| failed(&error))
     }
 
     fn by_hash(&self, ranks: Range<usize>, visit: &mut dyn FnMut(StoredItem)) -> Result<(), ReadFailed> {
@@ -63,15 +63,15 @@ impl StoredItems for SnapshotItems {
                 visit(item);
             }
         };
-        self.snapshot.by_hash(ranks, &mut visit_element).map_err(failed)
+        self.snapshot.by_hash(ranks, &mut visit_element).map_err(|error| failed(&error))
     }
 
     fn count_before(&self, is_before: &dyn Fn(&[u8], f64) -> bool) -> Result<usize, ReadFailed> {
-        self.snapshot.count_before(is_before).map_err(failed)
+        self.snapshot.count_before(is_before).map_err(|error| failed(&error))
     }
 
     fn by_score(&self, ranks: Range<usize>) -> Result<Vec<(f64, Bytes)>, ReadFailed> {
-        self.snapshot.by_score(ranks).map_err(failed)
+        self.snapshot.by_score(ranks).map_err(|error| failed(&error))
     }
 }
 

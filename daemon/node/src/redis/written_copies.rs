@@ -80,8 +80,17 @@ impl RedisPath {
             }
             let slot = ClusterView::slot(ns, key.as_bytes());
             let session = Session::default();
-            let wanted =
-                KeyLookup { spec, slot, ns, kind: Kind::Value, key: &key, session: &session, has_token: false, deadline: Instant::now() };
+            let wanted = KeyLookup {
+                spec,
+                slot,
+                ns,
+                kind: Kind::Value,
+                key: &key,
+                session: &session,
+                has_token: false,
+                refuses_large: false,
+                deadline: Instant::now(),
+            };
             self.reads.store_copy(&wanted, home, &state, Some(clock));
         }
     }

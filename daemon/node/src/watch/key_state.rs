@@ -227,7 +227,17 @@ impl WatchService {
             .reads
             .find(
                 &view,
-                &KeyLookup { spec, slot, ns, kind: Kind::Value, key: &noted.key, session: seen_elsewhere, has_token: true, deadline },
+                &KeyLookup {
+                    spec,
+                    slot,
+                    ns,
+                    kind: Kind::Value,
+                    key: &noted.key,
+                    session: seen_elsewhere,
+                    has_token: true,
+                    refuses_large: false,
+                    deadline,
+                },
             )
             .await
         {
@@ -255,8 +265,17 @@ impl WatchService {
             return self.read_local_state(ns, noted).map_err(|detail| Refusal::Internal { detail: detail.to_string().into() });
         }
         let deadline = Instant::now() + self.local.options.read_deadline;
-        let wanted =
-            KeyLookup { spec, slot, ns, kind: Kind::Value, key: &noted.key, session: &Session::default(), has_token: true, deadline };
+        let wanted = KeyLookup {
+            spec,
+            slot,
+            ns,
+            kind: Kind::Value,
+            key: &noted.key,
+            session: &Session::default(),
+            has_token: true,
+            refuses_large: false,
+            deadline,
+        };
         let found = self.reads.find(&view, &wanted).await?;
         Ok(match found.record {
             Some(record) => self.observed(ns, record, noted),

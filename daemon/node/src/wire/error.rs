@@ -50,6 +50,8 @@ pub(crate) enum ExchangeError {
     NotReplica,
     #[error("this node is at placement {here}, but the request is for placement {asked}")]
     OtherPlacement { here: Epoch, asked: Epoch },
+    #[error("the key is a large collection")]
+    LargeCollection,
     #[error("{0}")]
     Behind(MissingWrites),
     #[error("{0}")]

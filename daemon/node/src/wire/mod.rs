@@ -101,7 +101,8 @@ pub(crate) const SUBSCRIPTIONS: ServiceId = ServiceId(56);
 pub(crate) const RENEW_HTTPS: ServiceId = ServiceId(57);
 /// Calls about evictable keys. Since cluster format 8.
 pub(crate) const EVICTABLE: ServiceId = ServiceId(58);
-/// Like [`PULL`], without the bytes that replication would not send either (C8). Since cluster format 8.
+/// Like [`PULL`], without the bytes that replication would not send either (C8). The response is followed by the names of the
+/// collections that need a [`COLLECTION`] stream. Since cluster format 8.
 pub(crate) const PULL_KEYS: ServiceId = ServiceId(59);
 /// The stream of published messages, with the writes that they follow (R13). Since cluster format 8.
 pub(crate) const MESSAGES: ServiceId = ServiceId(60);
@@ -109,7 +110,8 @@ pub(crate) const MESSAGES: ServiceId = ServiceId(60);
 pub(crate) const READ_HEDGE: ServiceId = ServiceId(61);
 /// Renews the sender's write lease (E15). Only daemons that know the setting `write_lease` call it.
 pub(crate) const WRITE_LEASE: ServiceId = ServiceId(62);
-/// Like [`FETCH`], for the namespaces of one table, which follow the request (P8). Since cluster format 8.
+/// Like [`FETCH`], for the namespaces of one table, which follow the request (P8). The response is followed by the names of the
+/// collections that need a [`COLLECTION`] stream. Since cluster format 8.
 pub(crate) const FETCH_TABLE: ServiceId = ServiceId(63);
 /// The traffic and the size of namespaces at the receiver (P8). Since cluster format 8.
 pub(crate) const NAMESPACE_USE: ServiceId = ServiceId(64);
@@ -124,6 +126,10 @@ pub(crate) const RELAY_REDIS: ServiceId = ServiceId(67);
 pub(crate) const RELAY_FILL: ServiceId = ServiceId(68);
 /// Invalidations by tag and prefix, and how far the receiver has swept (F5). Since cluster format 8.
 pub(crate) const INVALIDATIONS: ServiceId = ServiceId(69);
+/// The stream of a large collection's parts (R16). Since cluster format 8.
+pub(crate) const COLLECTION: ServiceId = ServiceId(70);
+/// Like [`READ`], unless the key is a large collection (R16). The response is a [`HedgeResponse`]. Since cluster format 8.
+pub(crate) const READ_UNLESS_LARGE: ServiceId = ServiceId(71);
 
 /// Watermarks that hold for every receiver: of one member, or the minimum of several.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -368,12 +374,14 @@ pub(crate) struct ReadResponse {
     pub(crate) ticket: Option<CopyTicket>,
 }
 
-/// The response to a hedged read.
+/// The response to a read that may leave out the state.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum HedgeResponse {
     Whole(ReadResponse),
     /// The state has this many bytes. It is left out, because the first replica is probably still sending it.
     Large(u64),
+    /// The key is a large collection, so commands should go to a replica.
+    Collection,
 }
 
 /// The watermarks of a replica that has not heard from some members for a while. Its heartbeats stand still meanwhile (E10).

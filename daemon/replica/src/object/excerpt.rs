@@ -278,3 +278,32 @@ pub fn selection_to_merge(record: &Record, totals: &ElementTotals) -> Selection 
     object.elements.for_each(&mut |item| selection.add(item.kind, item.name.clone()));
     selection
 }
+
+/// An ordinary record with a stored head and some of its elements. All such parts merge into the whole object.
+#[must_use]
+pub fn part_with(head: Record, elements: Vec<StoredElement>) -> Record {
+    let version = head.version;
+    let part = Record::changed(Some(head), |object| {
+        for StoredElement(item) in elements {
+            object.elements.insert_item(item);
+        }
+    });
+    Record { version, ..part }
+}
+
+/// A part of an object without the elements that a replica has. `stored` looks them up there.
+pub fn part_beyond<E>(
+    part: Record,
+    mut stored: impl FnMut(CollectionKind, &[u8]) -> Result<Option<StoredElement>, E>,
+) -> Result<Record, E> {
+    let Some(object) = part.as_object() else { return Ok(part) };
+    let mut items = Vec::new();
+    object.elements.for_each(&mut |item| items.push(Arc::clone(item)));
+    let mut lacking = Elements::default();
+    for item in items {
+        if stored(item.kind, &item.name)?.is_none_or(|StoredElement(own)| own.element != item.element) {
+            lacking.insert_item(item);
+        }
+    }
+    Ok(Record::changed(Some(part), |object| object.elements = lacking))
+}

@@ -39,6 +39,15 @@ pub struct Page {
     pub next: Option<(Namespace, Kind, Key)>,
 }
 
+/// A page without the collections that are too large to read at once.
+#[derive(Debug, Clone, Default)]
+pub struct BoundedPage {
+    /// The other records.
+    pub page: Page,
+    /// Those collections.
+    pub omitted: Vec<(Namespace, Kind, Key)>,
+}
+
 /// One page of the operation log.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct LogPage {

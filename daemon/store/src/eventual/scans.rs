@@ -7,8 +7,8 @@ use isochrone_ident::{Key, Kind, Namespace, Slot};
 use isochrone_replica::{Entry, Sequence};
 
 use super::cache::{EntryHead, SweepFilter};
-use super::listing::{Listed, Listing, LogPage, Logged, Page};
-use super::lookup::StoredKey;
+use super::listing::{BoundedPage, Listed, Listing, LogPage, Logged, Page};
+use super::lookup::{Lookup, StoredKey};
 use super::memory::BorrowedName;
 use super::tables::{RowTable, number_of};
 use super::write_set::RequestKey;
@@ -114,18 +114,22 @@ impl Store {
     /// # Errors
     /// [`ReadError::Disk`] and [`ReadError::Closed`].
     pub fn scan_slot(&self, slot: Slot, after: Option<&(Namespace, Kind, Key)>, bytes_max: usize) -> Result<Page, ReadError> {
-        self.scan(slot, after, bytes_max, None)
+        Ok(self.scan(slot, after, bytes_max, usize::MAX, None)?.page)
     }
 
+    /// An indexed collection of more than `whole_bytes_max` is only named.
     pub(crate) fn scan(
         &self,
         slot: Slot,
         after: Option<&(Namespace, Kind, Key)>,
         bytes_max: usize,
+        whole_bytes_max: usize,
         filter: Option<SweepFilter<'_>>,
-    ) -> Result<Page, ReadError> {
-        let rows = self.scan_tables(slot, after, bytes_max, filter)?;
-        Ok(joined(rows, self.shared.cache.scan(slot, after, bytes_max, filter)))
+    ) -> Result<BoundedPage, ReadError> {
+        let BoundedPage { page, mut omitted } = self.scan_tables(slot, after, bytes_max, whole_bytes_max, filter)?;
+        let page = joined(page, self.shared.cache.scan(slot, after, bytes_max, filter));
+        omitted.retain(|name| page.next.as_ref().is_none_or(|last| name <= last));
+        Ok(BoundedPage { page, omitted })
     }
 
     fn scan_tables(
@@ -133,8 +137,9 @@ impl Store {
         slot: Slot,
         after: Option<&(Namespace, Kind, Key)>,
         bytes_max: usize,
+        whole_bytes_max: usize,
         filter: Option<SweepFilter<'_>>,
-    ) -> Result<Page, ReadError> {
+    ) -> Result<BoundedPage, ReadError> {
         let (first, end) = slot_range(slot);
         let mut start = first.to_vec();
         if let Some((ns, kind, key)) = after {
@@ -169,14 +174,19 @@ impl Store {
         })?;
         // A collection is read now, so that it does not hold up the committer.
         let mut entries = Vec::with_capacity(rows.len());
+        let mut omitted = Vec::new();
         for (ns, kind, key, found) in rows {
+            if matches!(&found, Lookup::Indexed(collection) if collection.bytes() > whole_bytes_max) {
+                omitted.push((ns, kind, key));
+                continue;
+            }
             match found.into_whole() {
                 Ok(record) => entries.extend(record.map(|record| Entry { ns, kind, key, record })),
                 Err(ReadError::Corrupt { .. }) => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(Page { entries, next })
+        Ok(BoundedPage { page: Page { entries, next }, omitted })
     }
 
     /// Returns up to `count_max` entries of the operation log after `after`, in order. A corrupt entry is skipped, counted and logged, and

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use isochrone_ident::{ClusterName, Hlc, Kind, NodeId, Version, WallMicros};
-use isochrone_replica::internal::{ObjectChanges, Selection, delete, edit, edited_part, score_of};
-use isochrone_replica::{Addend, CollectionKind, DigestKey, Edit, EditStamp, Record};
+use isochrone_replica::internal::{ObjectChanges, Selection, delete, edit, edited_part, part_beyond, score_of};
+use isochrone_replica::{Addend, CollectionKind, DigestKey, Edit, EditStamp, Record, RedisObject};
 use isochrone_store::internal::{Access, CollectionSnapshot, Lookup, ReplicaStore, StoredKey};
 use isochrone_store::{ReadError, Store, StoreOptions, Write, WriteError, WriteSet};
 use rand::rngs::StdRng;
@@ -263,6 +263,31 @@ fn r15_the_pages_of_a_deleted_collection_are_reused_even_after_a_crash() {
             sizes.push(world.disk.used_bytes());
         }
         assert!(sizes[7] <= sizes[2], "{sizes:?}");
+    });
+}
+
+#[test]
+fn r16_the_parts_of_a_snapshot_make_its_record_and_a_replica_needs_only_those_that_differ() {
+    run_paused(async {
+        let worlds = [World::default(), World::default()];
+        let [source, replica] = [0, 1].map(|index| worlds[index].open());
+        let earlier = sorted_set(2000);
+        let edits = [score(7, -1), score("new", 3), Some(Edit::Remove("member 000009".into()))];
+        let later = apply(Some(earlier.clone()), &edits, 2, LATER);
+        source.commit(merging(later.clone())).await.expect("commits");
+        replica.commit(merging(earlier)).await.expect("commits");
+        let parts = snapshot(&source).expect("it is indexed").parts(5000);
+        source.commit(edit_stored(&source, &[score(1999, 0), score(0, 9)], 2 * LATER).0).await.expect("commits");
+        let parts = Vec::from_iter(parts.map(|part| part.expect("reads")));
+        assert!(parts.len() > 10);
+        let merged = |parts: Vec<Record>| parts.into_iter().reduce(|one, other| one.merge(other).expect("no conflict")).expect("a part");
+        assert!(merged(parts.clone()) == later);
+        let own = snapshot(&replica).expect("it is indexed");
+        let beyond = |part| part_beyond(part, |kind, name| own.get(kind, name)).expect("reads");
+        let lacking = merged(parts.into_iter().map(beyond).collect());
+        assert_eq!(lacking.as_object().map(RedisObject::live_count), Some(2));
+        replica.commit(merging(lacking)).await.expect("commits");
+        assert!(read(&replica, "data", "k") == Some(later));
     });
 }
 

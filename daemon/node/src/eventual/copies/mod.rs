@@ -32,6 +32,7 @@ mod announce;
 mod cache;
 mod fetches;
 mod follow;
+mod large;
 mod own_writes;
 mod recent;
 mod serve;
@@ -56,6 +57,8 @@ pub(crate) use fetches::FetchResult;
 use fetches::SharedFetches;
 use follow::CopyHolder;
 pub(crate) use follow::follow_all;
+pub(crate) use large::COPIED_COLLECTION_BYTES_MAX;
+use large::LargeCollections;
 use own_writes::RecentStates;
 pub(crate) use serve::{CopiedState, CopyNeeds};
 
@@ -93,6 +96,7 @@ pub(crate) struct ReadCopies {
     cache: CopyCache,
     recent: RecentStates,
     fetches: SharedFetches,
+    pub(crate) large: LargeCollections,
     holder: Mutex<CopyHolder>,
     /// Changes when copies of more slots, or of more replicas, are wanted.
     wanted: watch::Sender<()>,
@@ -110,6 +114,7 @@ impl ReadCopies {
             cache: CopyCache::new(options.bytes - options.bytes / RECENT_SHARE, seed),
             recent: RecentStates::new(options.bytes / RECENT_SHARE, seed),
             fetches: SharedFetches::default(),
+            large: LargeCollections::default(),
             holder: Mutex::new(CopyHolder::new(options.queue, incarnation)),
             wanted: watch::Sender::new(()),
             announcer: CopyAnnouncer::default(),

@@ -184,7 +184,17 @@ impl ReadPath {
             let Some(spec) = view.namespace(&ns) else { return };
             let slot = ClusterView::slot(&ns, key.as_bytes());
             let deadline = Instant::now() + COUNTER_RECENT_FOR;
-            let wanted = KeyLookup { spec, slot, ns: &ns, kind: Kind::Counter, key: &key, session: &session, has_token: true, deadline };
+            let wanted = KeyLookup {
+                spec,
+                slot,
+                ns: &ns,
+                kind: Kind::Counter,
+                key: &key,
+                session: &session,
+                has_token: true,
+                refuses_large: false,
+                deadline,
+            };
             // A failure only makes a later increment wait.
             let _ = reads.fetch(&view, &wanted).await;
         });

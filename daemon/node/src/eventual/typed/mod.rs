@@ -86,7 +86,7 @@ impl WritePath {
         let pending = self.prepare_change(&view, command, evictable, &session)?;
         let Some(spec) = view.namespace(&pending.ns) else { return Err(Refusal::NoSuchNamespace(pending.ns)) };
         let PendingChange { ns, kind, key, slot, .. } = &pending;
-        let wanted = KeyLookup { spec, slot: *slot, ns, kind: *kind, key, session: &session, has_token, deadline };
+        let wanted = KeyLookup { spec, slot: *slot, ns, kind: *kind, key, session: &session, has_token, refuses_large: false, deadline };
         let is_remote_increment = *kind == Kind::Counter
             && level == Level::Local
             && !convert::needs_observed_state(&pending.change)
@@ -359,7 +359,17 @@ impl WritePath {
     ) -> Result<Option<Record>, Refusal> {
         let Some(spec) = view.namespace(&pending.ns) else { return Ok(state) };
         let PendingChange { ns, kind, key, slot, .. } = pending;
-        let wanted = KeyLookup { spec, slot: *slot, ns, kind: *kind, key, session: &Session::default(), has_token: true, deadline };
+        let wanted = KeyLookup {
+            spec,
+            slot: *slot,
+            ns,
+            kind: *kind,
+            key,
+            session: &Session::default(),
+            has_token: true,
+            refuses_large: false,
+            deadline,
+        };
         if view.reads_here(spec, *slot) {
             return if state.is_some() { Ok(state) } else { self.reads.own_record(&wanted) };
         }

@@ -80,6 +80,13 @@ fn times_of(element: &StoredElement) -> PageTimes {
     PageTimes { changed_at: element.changed_at(), live_since: element.live_since(), removed_at: element.removed_at() }
 }
 
+/// Consecutive elements.
+struct ElementRun {
+    elements: Vec<StoredElement>,
+    /// The position of the last one, if more may follow.
+    last: Option<Vec<u8>>,
+}
+
 /// The pages that change with a write, and the index that refers to them.
 pub(crate) struct CollectionUpdate {
     pub(crate) index: CollectionIndex,
@@ -167,6 +174,23 @@ impl CollectionIndex {
 
     fn whole<P: Pages>(&self, pages: &P, head: &Record) -> Result<Record, P::Error> {
         self.excerpt(pages, head, Selection::all())
+    }
+
+    /// The elements after the position `after`, up to about `bytes_max`.
+    fn elements_after<P: Pages>(&self, pages: &P, after: &[u8], bytes_max: usize) -> Result<ElementRun, P::Error> {
+        let root = self.by_name.as_ref().ok_or_else(|| pages.corrupt())?;
+        let mut elements = Vec::new();
+        let mut bytes = 0;
+        let mut last = None;
+        tree::visit_after(pages, root, after, &mut |page, entry| {
+            elements.push(self.decode(pages, page, entry)?);
+            bytes += entry.key.len() + entry.value.len();
+            if bytes >= bytes_max {
+                last = Some(entry.key.to_vec());
+            }
+            Ok(last.is_none())
+        })?;
+        Ok(ElementRun { elements, last })
     }
 
     fn excerpt<P: Pages>(&self, pages: &P, head: &Record, selection: Selection) -> Result<Record, P::Error> {

@@ -10,12 +10,13 @@ use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
 use isochrone_ident::{Key, Kind, Namespace, Version, lock};
-use isochrone_replica::internal::{ElementTotals, Selection, StoredElement};
+use isochrone_replica::internal::{ElementTotals, Selection, StoredElement, part_with};
 use isochrone_replica::{CollectionKind, Record};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::CollectionIndex;
 use super::page::{PageLink, PageName, Pages, page_row};
+use super::{CollectionIndex, ElementRun};
+use crate::disk_waits::block_only_this_task;
 use crate::eventual::layers::{RowLayer, RowLayers};
 use crate::eventual::tables::RowTable;
 use crate::{ReadError, Store};
@@ -165,7 +166,25 @@ impl CollectionSnapshot {
 
     /// Reads all of it.
     pub fn whole(&self) -> Result<Record, ReadError> {
-        self.0.index.whole(&*self.0, &self.0.head)
+        block_only_this_task(|| self.0.index.whole(&*self.0, &self.0.head))
+    }
+
+    /// Reads it in parts of about `part_bytes`, which merge into the whole record. An error is the last item.
+    pub fn parts(self, part_bytes: usize) -> impl Iterator<Item = Result<Record, ReadError>> {
+        let mut position = Some(Vec::new());
+        std::iter::from_fn(move || {
+            let read = self.0.index.elements_after(&*self.0, &position.take()?, part_bytes);
+            Some(read.map(|ElementRun { elements, last }| {
+                position = last;
+                part_with(self.0.head.clone(), elements)
+            }))
+        })
+    }
+
+    /// Whether a write has found a damaged page. The next record from a peer then replaces it, and so must be whole.
+    #[must_use]
+    pub fn is_damaged(&self) -> bool {
+        self.0.store.shared.collections.is_damaged(self.0.index.id)
     }
 
     /// An element, which may have been removed.

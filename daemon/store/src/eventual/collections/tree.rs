@@ -8,7 +8,7 @@ use isochrone_ident::Hlc;
 use super::page::{PageEntry, PageLink, PageTimes, Pages, entries};
 
 /// Receives an entry of a leaf, with the page that holds its bytes.
-pub(super) type LeafVisitor<'v, E> = &'v mut dyn FnMut(&Bytes, PageEntry<'_>) -> Result<(), E>;
+pub(super) type LeafVisitor<'v, E, T = ()> = &'v mut dyn FnMut(&Bytes, PageEntry<'_>) -> Result<T, E>;
 
 /// The leaf in which `is_before` becomes false, and the sum of the counts before that leaf. It must be true for a prefix of all keys.
 fn descend<P: Pages>(pages: &P, root: &PageLink, is_before: &dyn Fn(&[u8]) -> bool) -> Result<(Bytes, usize), P::Error> {
@@ -64,6 +64,28 @@ pub(super) fn visit_ranks<P: Pages>(
     Ok(())
 }
 
+/// Visits the entries whose keys are greater than `after`, in order, for as long as `visit` returns `true`. Returns whether it always did.
+pub(super) fn visit_after<P: Pages>(
+    pages: &P,
+    link: &PageLink,
+    after: &[u8],
+    visit: LeafVisitor<'_, P::Error, bool>,
+) -> Result<bool, P::Error> {
+    let page = pages.page(link)?;
+    let mut entries = entries(&page).peekable();
+    while let Some(entry) = entries.next() {
+        let goes_on = if link.height == 0 {
+            entry.key <= after || visit(&page, entry)?
+        } else {
+            entries.peek().is_some_and(|next| next.key <= after) || visit_after(pages, &pages.child(entry.value)?, after, visit)?
+        };
+        if !goes_on {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
 /// Visits the entries with the sorted `keys`, and all entries of the leaves whose times are wanted.
 pub(super) fn visit_selected<P: Pages>(
     pages: &P,
@@ -97,7 +119,7 @@ pub(super) fn visit_oldest<P: Pages>(
     pages: &P,
     link: &PageLink,
     oldest: &mut Option<Hlc>,
-    visit: &mut dyn FnMut(&Bytes, PageEntry<'_>) -> Result<Option<Hlc>, P::Error>,
+    visit: LeafVisitor<'_, P::Error, Option<Hlc>>,
 ) -> Result<(), P::Error> {
     if link.times.live_since.is_none_or(|since| oldest.is_some_and(|oldest| oldest <= since)) {
         return Ok(());
