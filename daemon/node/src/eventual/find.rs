@@ -12,8 +12,10 @@ use bytes::Bytes;
 use isochrone_command::{Level, Refusal, Source};
 use isochrone_config::{NamespaceSpec, Retention};
 use isochrone_ident::{Hlc, Key, Kind, Namespace, Region, Slot};
+use isochrone_replica::internal::{Selection, require_whole};
 use isochrone_replica::{Record, Session};
-use isochrone_store::internal::{Access, ReplicaStore};
+use isochrone_store::ReadError;
+use isochrone_store::internal::{Access, ReplicaStore, StoredKey};
 use tokio::time::Instant;
 
 use super::copies::{COPIED_COLLECTION_BYTES_MAX, CopiedKey, CopyNeeds, FetchResult};
@@ -66,6 +68,10 @@ impl KeyLookup<'_> {
 
     pub(crate) fn name(&self) -> CopiedKey<'_> {
         CopiedKey { ns: self.ns, kind: self.kind, key: self.key.as_bytes() }
+    }
+
+    fn stored_key(&self) -> StoredKey<'_> {
+        StoredKey { slot: self.slot, ns: self.ns, kind: self.kind, key: self.key.as_bytes() }
     }
 
     pub(crate) const fn needs(&self) -> CopyNeeds<'_> {
@@ -142,7 +148,16 @@ impl ReadPath {
 
     /// The local record of a key that this node does not replicate, if the replicas may not have it yet.
     pub(crate) fn undelivered_record(&self, wanted: &KeyLookup<'_>) -> Result<Option<Record>, Refusal> {
-        Ok(self.own_record(wanted)?.filter(|record| !self.is_leftover(wanted, record)))
+        // A former replica may still have a large collection.
+        let undelivered = |record: &Record| {
+            if self.is_leftover(wanted, record) {
+                return None;
+            }
+            require_whole(record);
+            Some(record.clone())
+        };
+        let found = self.store.with_record(wanted.stored_key(), Access::Use, Selection::default(), undelivered);
+        Ok(found.map_err(|error| unreadable(wanted, &error))?.flatten())
     }
 
     /// Whether a record on a non-replica is only waiting to be swept. It must not be served, because it may have been deleted since, and
@@ -255,10 +270,7 @@ impl ReadPath {
 
     /// The key's record in the local store. It is complete only if this node is a replica.
     pub(crate) fn own_record(&self, wanted: &KeyLookup<'_>) -> Result<Option<Record>, Refusal> {
-        self.store.get(wanted.slot, wanted.ns, wanted.kind, wanted.key.as_bytes()).map_err(|error| {
-            tracing::error!(%error, ns = %wanted.ns, key = %wanted.key, "cannot read a record");
-            Refusal::Internal { detail: Cow::Owned(error.to_string()) }
-        })
+        self.store.read(wanted.stored_key(), Access::Use).map_err(|error| unreadable(wanted, &error))
     }
 
     /// What this daemon knows of a value without contacting another: its own record, and a read copy of any age.
@@ -277,6 +289,11 @@ impl ReadPath {
             level: Level::Local,
         }
     }
+}
+
+fn unreadable(wanted: &KeyLookup<'_>, error: &ReadError) -> Refusal {
+    tracing::error!(%error, ns = %wanted.ns, key = %wanted.key, "cannot read a record");
+    Refusal::Internal { detail: Cow::Owned(error.to_string()) }
 }
 
 /// Merges two states. If they conflict, which no correct daemon can cause, `own` wins.
