@@ -37,6 +37,9 @@ fn m3_messages_keep_their_bytes() {
         .check("revalidation");
     MessagePins::default().message::<CacheRequest>("request", []).message::<SlotUses>("uses", []).check("evictable");
     MessagePins::default().message::<HedgeResponse>("response", []).check("hedge");
+    MessagePins::default()
+        .exchange::<super::pull::RecordName, Option<isochrone_replica::Record>>("parts", Channel(crate::wire::COLLECTION.0))
+        .check("collection");
     MessagePins::default().message::<LeaseRequest>("request", []).message::<LeaseResponse>("response", []).check("write-lease");
     MessagePins::default().message::<crate::cluster::layout::TableNamespaces>("namespaces", []).check("fetch-table");
     MessagePins::default().exchange::<CountRequest, Option<u64>>("count", Call(COUNT.0)).check("count");
