@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use isochrone_edge::{DepartureOrder, Operator};
 use isochrone_node::{Mutation, NodeOptions};
-use tests::redis::{CLUSTER_FILE, DATA, PAIR};
+use tests::redis::{CLUSTER_FILE, Connection, DATA, PAIR};
 use tests::run::Plan;
 use tests::scenario::{Scenario, pause, play};
 use tests::shared::lock;
@@ -66,6 +66,51 @@ fn r16_a_former_replica_gets_a_collection_in_parts_with_the_writes_of_that_time_
         })
     };
     assert_eq!([None, Some(Mutation::KeepOutdatedParts)].map(is_right), [true, false]);
+}
+
+/// Daemon 3 takes over the slots of its neighbour 0, and one of the two loses power during the first collection.
+#[test]
+fn r16_a_move_that_is_interrupted_inside_a_collection_never_shows_a_part_of_it() {
+    const MEMBERS: usize = 1_500;
+    for victim in [0, 3] {
+        play(&Plan { tune: Some(|options| options.page_bytes = PAGE_BYTES), ..plan(None) }, async move |s| {
+            s.settle_with_slots().await;
+            // They must not shrink if the stream is compressed.
+            let member = |number: usize| format!(" {:032x}", (number as u128 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835));
+            let count = MEMBERS.to_string();
+            expect(&s, 1, DATA, &format!("SADD tag#{}", String::from_iter((0..MEMBERS).map(member))), &count).await;
+            // The first set is sent in one burst, and the crash comes before its lost packets are sent again.
+            s.set_delay([0, 3], Duration::from_millis(4));
+            lock(&s.world.net).lose(0, 3, 100_000);
+            pause(5_000).await;
+            order_departure(&s, DepartureOrder::Begin).await;
+            let sent = || lock(&s.world.net).sent_bytes(0, 3);
+            let before = sent();
+            while sent() < before + 20_000 {
+                pause(1).await;
+            }
+            s.power_off(victim).await;
+            lock(&s.world.net).heal();
+            pause(1_000).await;
+            s.restart(victim, true).await;
+            let mut served = 0;
+            for _ in 0..300 {
+                pause(100).await;
+                for key in 0..KEYS {
+                    let read = async move |node, _| Connection::open(&node).send(DATA, &format!("SCARD tag{key}")).await.to_string();
+                    if let Some(Ok(found)) = s.try_at(3, read).await.map(|reply| reply.parse::<usize>()) {
+                        assert_eq!(found, MEMBERS, "tag{key} after a crash of daemon {victim}");
+                        served += 1;
+                    }
+                }
+            }
+            assert!(served > 1_000, "{served} reads");
+            s.kill(0);
+            s.cut(3, true);
+            pause(5_000).await;
+            expect(&s, 3, DATA, "SCARD tag#", &count).await;
+        });
+    }
 }
 
 /// Daemon 2 is partitioned from the creator of the sets, and learns of them through the edits of daemon 1.
