@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::history::Write;
-use super::patterns::{Applications, FIELDS};
+use super::patterns::{Applications, FIELD_BYTES, FIELDS};
 use super::{Deployment, Wrong};
 
 /// The first pages are shared with the Redis clients.
@@ -121,7 +121,7 @@ impl<D: Deployment> Applications<'_, D> {
     async fn update_map(&self, region: usize, key: &str, change: ApiCall, serial: Option<u64>) -> Option<()> {
         let reply = self.request(self.daemon_in(region), key, change).await;
         let write = Write::new(serial, self.now(), reply.is_some(), self.caught_up_at.get());
-        self.history.borrow_mut().record(key, write, 50 * FIELDS);
+        self.history.borrow_mut().record(key, write, FIELD_BYTES * FIELDS);
         reply.map(drop)
     }
 

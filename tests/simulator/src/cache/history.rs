@@ -82,8 +82,7 @@ impl History {
         &self.writes[key]
     }
 
-    /// The keys in the model cache.
-    pub(super) fn model(&self) -> impl Iterator<Item = &str> {
-        self.model.iter().map(|(key, _)| key.as_str())
+    pub(super) fn is_in_model(&self, key: &str) -> bool {
+        self.model.iter().any(|(held, _)| held == key)
     }
 }

@@ -163,7 +163,7 @@ pub struct Report {
     rounds: u64,
     commands: u64,
     errors: u64,
-    /// Reads of pages whose latest write is a value, after each round.
+    /// Reads of hashes, and of pages whose latest write is a value, after each round.
     reads: u64,
     hits: u64,
     model_hits: u64,

@@ -19,7 +19,7 @@ const HASHES: usize = 80;
 /// Enough that only the changes of a hash are replicated.
 pub(super) const FIELDS: usize = 20;
 /// What the store counts for one of them, with its share of the hash's writers.
-const FIELD_BYTES: usize = 40;
+pub(super) const FIELD_BYTES: usize = 60;
 pub(super) const TAGS: usize = 3;
 pub(super) const LIMITERS: usize = 6;
 const LIMIT: u64 = 5;

@@ -1,7 +1,7 @@
 //! One round: a fault under load, and the checks once the cluster has caught up.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -13,15 +13,15 @@ use super::RoundFault::{
 };
 use super::patterns::{Applications, LIMITERS, RegionState, TAGS};
 use super::{ApiCall, Deployment, Links, REPLICAS, Report, RoundFault, Wrong};
-use crate::redis::{CACHE, DATA};
+use crate::redis::{CACHE, DATA, Reply};
 
 const CLIENTS_PER_REGION: usize = 6;
 /// The rows of the slow database that are in use at a time.
 const ROW_RACES: usize = 8;
 const CATCH_UP_MAX: Duration = Duration::from_secs(90);
 const POLL: Duration = Duration::from_millis(200);
-/// The model holds only pages, hashes and maps.
-const MODEL_PERCENT_MIN: u64 = 60;
+/// The model leaves out the small keys, which take about a tenth of the space.
+const MODEL_PERCENT_MIN: u64 = 80;
 
 /// All faults.
 pub const FAULTS: [RoundFault; 10] =
@@ -244,6 +244,14 @@ impl<D: Deployment> Applications<'_, D> {
         self.verify_agreement().await
     }
 
+    /// Pages and hashes both count, because eviction policies divide the space between them differently.
+    fn count_read(&self, key: &str, is_hit: bool) {
+        let mut report = self.report.borrow_mut();
+        report.reads += 1;
+        report.hits += u64::from(is_hit);
+        report.model_hits += u64::from(self.history.borrow().is_in_model(key));
+    }
+
     /// `served` has the pages that other regions have served.
     async fn verify_values(&self, region: usize, served: &mut BTreeMap<String, u64>) -> Option<()> {
         let mut keys = self.history.borrow().keys();
@@ -252,18 +260,15 @@ impl<D: Deployment> Applications<'_, D> {
         let replies = self.pipeline(region, CACHE, hashes.iter().map(|key| format!("HKEYS {key}")).collect()).await?;
         for (key, fields) in hashes.iter().zip(replies) {
             self.check_fields(region, key, &fields);
+            self.count_read(key, fields != Reply::Array(Vec::new()));
         }
         let read = |key: &String| if key.starts_with("hash") { format!("HGET {key} extra") } else { format!("GETRANGE {key} 0 11") };
         let replies = self.pipeline(region, CACHE, keys.iter().map(read).collect()).await?;
         let history = self.history.borrow();
-        let model = BTreeSet::from_iter(history.model());
         for (key, reply) in keys.iter().zip(replies) {
             let latest = history.latest(key);
             if key.starts_with("page") && latest.iter().all(|write| write.serial.is_some()) {
-                let mut report = self.report.borrow_mut();
-                report.reads += 1;
-                report.hits += u64::from(reply.number().is_some());
-                report.model_hits += u64::from(model.contains(key.as_str()));
+                self.count_read(key, reply.number().is_some());
             }
             let Some(serial) = reply.number() else { continue };
             if !latest.iter().any(|write| write.serial == Some(serial)) {

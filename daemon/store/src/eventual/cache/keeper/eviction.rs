@@ -122,9 +122,10 @@ impl CacheKeeper {
         let state = entries.state_mut(position);
         state.credits.add_local(hits);
         let credits = state.credits;
+        let cost = state.cost;
         state.credits.spend();
         let key = || entries.name_at(position).key.escape_ascii();
-        tracing::trace!(key = %key(), ?candidate, ?pressure, decides, local = credits.local(), shared = credits.shared(), "examining a key");
+        tracing::trace!(key = %key(), cost, ?candidate, ?pressure, decides, local = credits.local(), shared = credits.shared(), "examining a key");
         if !credits.was_used() && candidate == Candidate::Queued {
             self.queues.keep_ghost(&self.cache, entries, position);
         }
