@@ -3,6 +3,8 @@
 //! `redis-benchmark` drives both over 50 connections, in alternating rounds. Memory per key is the growth of the resident memory (VmRSS)
 //! of a new server. The daemon's budget is large enough for all keys.
 
+use std::time::{Duration, Instant};
+
 use crate::Failure;
 use crate::flood::Request;
 use crate::measurements::{ISOCHRONE, Measurements, Unit};
@@ -19,6 +21,8 @@ const STRING_KEYS: u64 = 100_000;
 const AMPLE_MEMORY: &str = "memory_bytes = \"4GiB\"";
 const COLLECTION_MEMORY: &str = "memory_bytes = \"256MiB\"";
 const SMALL_COLLECTION: u64 = 1000;
+/// Lets both servers finish the work that earlier writes have left.
+const DELETE_PAUSE: Duration = Duration::from_secs(1);
 
 /// The benchmark's options.
 #[derive(Debug, Clone, clap::Args)]
@@ -68,11 +72,7 @@ fn collections(setup: &Setup, args: &RedisArgs, measurements: &mut Measurements)
         let peer = valkey::start(scratch.path(), sync, &[])?;
         let sides = [(&daemon, args.members), (&daemon, SMALL_COLLECTION), (&peer, args.members)];
         for (server, size) in sides {
-            let members = Vec::from_iter((0..size).map(|number| (number, format!("{number:012}"))));
-            let mut client = Client::open(server.address, database)?;
-            for members in members.chunks(1000) {
-                client.query::<()>(&redis::Cmd::zadd_multiple(format!("board:{size}"), members))?;
-            }
+            fill_board(&mut Client::open(server.address, database)?, size)?;
         }
         for (command, arguments) in [
             ("ZINCRBY", format!("1 {RANDOM}")),
@@ -92,8 +92,34 @@ fn collections(setup: &Setup, args: &RedisArgs, measurements: &mut Measurements)
                 measurements.add(&format!("{command}, {name}"), Unit::CpuMicros, server, samples);
             }
         }
+        let delete = |side: usize, _| {
+            let (server, size) = sides[side];
+            time_delete(&mut Client::open(server.address, database)?, size)
+        };
+        let samples: [_; 3] = alternate(args.rounds, delete)?;
+        for (server, samples) in [ISOCHRONE, "1,000 members", VALKEY].into_iter().zip(samples) {
+            measurements.add(&format!("DEL, {name}"), Unit::Micros, server, samples);
+        }
     }
     Ok(())
+}
+
+fn fill_board(client: &mut Client, size: u64) -> Result<(), Failure> {
+    let members = Vec::from_iter((0..size).map(|number| (number, format!("{number:012}"))));
+    members.chunks(1000).try_for_each(|members| client.query::<()>(&redis::Cmd::zadd_multiple(format!("board:{size}"), members)))
+}
+
+/// Returns the time until the reply in microseconds, and fills the set again.
+fn time_delete(client: &mut Client, size: u64) -> Result<f64, Failure> {
+    std::thread::sleep(DELETE_PAUSE);
+    let began = Instant::now();
+    let deleted: u64 = client.query(&redis::Cmd::del(format!("board:{size}")))?;
+    let took = began.elapsed();
+    if deleted != 1 {
+        return Err(format!("the set of {size} members was missing").into());
+    }
+    fill_board(client, size)?;
+    Ok(took.as_secs_f64() * 1e6)
 }
 
 fn memory(setup: &Setup, args: &RedisArgs, measurements: &mut Measurements) -> Result<(), Failure> {

@@ -15,6 +15,7 @@ mod backoff;
 mod cache_databases;
 mod key;
 mod kind;
+mod lazy_free;
 mod memory_account;
 mod mutex;
 mod names;
@@ -25,6 +26,8 @@ pub use backoff::Backoff;
 pub use cache_databases::{CACHE, cache_databases, is_cache_database};
 pub use key::Key;
 pub use kind::{InvalidKind, Kind};
+#[doc(hidden)]
+pub use lazy_free::{LAZY_FREE_ELEMENTS_MIN, free_lazily, lazy_free_queue};
 #[doc(hidden)]
 pub use memory_account::MemoryAccount;
 pub use mutex::lock;

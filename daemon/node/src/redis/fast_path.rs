@@ -14,6 +14,7 @@ use tokio::sync::MutexGuard;
 use super::RedisPath;
 use super::interpreters::interpreter_for;
 use super::local::{KeyAccess, LoadedKey};
+use super::records::is_too_large_to_load;
 use super::shape::borrowed;
 use crate::cluster::view::ClusterView;
 
@@ -283,6 +284,7 @@ impl RedisPath {
         let stable = self.watermarks.stable();
         let found = self.read_local(loaded, false).ok()?;
         let record = match &found {
+            Lookup::Hit(record) if loaded.access == KeyAccess::Delete && is_too_large_to_load(record) => return None,
             Lookup::Hit(record) => Some(record),
             Lookup::Miss | Lookup::Indexed(_) => None,
             Lookup::OnDisk => return None,

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::local::{KeyAccess, LoadedKey};
 use super::messages::{LockOutcome, LockRequest, RedisRequest};
+use super::records::omit_members;
 use super::{BATCH_TIMEOUT, RedisPath};
 use crate::cluster::slot_locks::SlotGuard;
 use crate::cluster::view::ClusterView;
@@ -271,6 +272,7 @@ impl RedisPath {
         let is_for_delete = loaded.access == KeyAccess::Delete;
         if is_for_delete {
             record = record.map(|record| self.without_value(&loaded, record));
+            omit_members(&mut record);
         }
         let bytes = record.as_ref().map_or(0, Record::bytes);
         // A plain value is deleted in the same way whatever has become of it.

@@ -159,6 +159,9 @@ impl RedisPath {
 
     /// The record as far as a delete needs it.
     pub(super) fn without_value(&self, loaded: &LoadedKey<'_>, record: Record) -> Record {
+        if loaded.access == KeyAccess::Delete {
+            self.state.views.discard(&loaded.spec.name, &loaded.key, &record);
+        }
         records::without_value(self.local.flushes.apply(&loaded.spec.name, loaded.key.as_bytes(), record))
     }
 

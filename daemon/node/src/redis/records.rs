@@ -80,10 +80,14 @@ pub(super) fn without_value(record: Record) -> Record {
     Record::live(record.version, Live { value: Bytes::new(), content_type: None, expires_at: record.expires_at() })
 }
 
+/// Whether a delete must not load all of a record.
+pub(super) fn is_too_large_to_load(record: &Record) -> bool {
+    record.bytes() >= 16 << 10
+}
+
 /// Reduces a large set or sorted set to what a delete needs, so that one command can delete many. Returns whether it was one.
 pub(super) fn omit_members(record: &mut Option<Record>) -> bool {
-    const BYTES_MIN: usize = 16 << 10;
-    let Some(large) = record.take_if(|record| record.bytes() >= BYTES_MIN) else { return false };
+    let Some(large) = record.take_if(|record| is_too_large_to_load(record)) else { return false };
     *record = Some(isochrone_replica::internal::reduced_for_delete(large));
     true
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use isochrone_ident::{Key, Namespace, lock};
+use isochrone_ident::{Key, LAZY_FREE_ELEMENTS_MIN, Namespace, free_lazily, lock};
 use isochrone_redis::{Entry, Value};
 use isochrone_replica::{Live, Record, RedisObject, State};
 
@@ -22,6 +22,14 @@ struct View {
     record: Record,
     entry: Entry,
     used: u64,
+}
+
+impl View {
+    fn free(self) {
+        if self.record.as_object().is_some_and(|object| object.live_count() >= LAZY_FREE_ELEMENTS_MIN) {
+            free_lazily(self);
+        }
+    }
 }
 
 #[derive(Default)]
@@ -76,11 +84,24 @@ impl CollectionViews {
 
     /// The entry of `record`. A cached one leaves the cache, so that a command can change it in place.
     pub(super) fn take(&self, ns: &Namespace, key: &Key, record: &Record) -> Option<Entry> {
-        let view = may_have_view(record).then(|| lock(&self.cached).remove(&(key.clone(), ns.clone())));
-        match view.flatten() {
+        match self.remove(ns, key, record) {
             Some(view) => updated_entry(&view.record, view.entry, record),
             None => entry_of(record),
         }
+    }
+
+    /// Frees the view of a record that is about to be deleted.
+    pub(super) fn discard(&self, ns: &Namespace, key: &Key, record: &Record) {
+        if let Some(view) = self.remove(ns, key, record) {
+            view.free();
+        }
+    }
+
+    fn remove(&self, ns: &Namespace, key: &Key, record: &Record) -> Option<View> {
+        if !may_have_view(record) {
+            return None;
+        }
+        lock(&self.cached).remove(&(key.clone(), ns.clone()))
     }
 
     /// Caches the entry of `record`, if it is a large collection.
@@ -101,6 +122,7 @@ impl CollectionViews {
         cached.by_use.insert(used, name.clone());
         cached.views.insert(name, View { record, entry, used });
         drop(cached);
+        evicted.into_iter().for_each(View::free);
     }
 }
 

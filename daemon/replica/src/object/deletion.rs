@@ -3,7 +3,7 @@
 //! Applications keep indexes in sets. They read the members, delete those keys, and delete the set, so a member that they never saw must
 //! stay. A string or a hash is deleted by time, as by a tombstone.
 
-use std::cell::Cell;
+use std::sync::Arc;
 
 use isochrone_ident::{Hlc, NodeId, WallMicros};
 
@@ -87,9 +87,11 @@ pub fn reduced_for_delete(record: Record) -> Record {
         let kind = object.collection_kind();
         let seen = Deletion { latest: None, received: object.writers().collect() };
         // One member stays, so that the key still exists.
-        let has_member = Cell::new(false);
-        let is_first_member = |of, is_live: bool| is_live && Some(of) == kind && !has_member.replace(true);
-        object.elements = object.elements.filtered(&|of, dot, is_live| !seen.removes(Some(of), dot) || is_first_member(of, is_live));
+        let member = kind.and_then(|kind| object.elements.any_live(kind)).map(Arc::clone);
+        object.elements = object.elements.filtered(&|of, dot, _| !seen.removes(Some(of), dot));
+        if let Some(member) = member {
+            object.elements.insert_item(member);
+        }
         is_same_kind = object.collection_kind() == kind;
     });
     if is_same_kind { reduced } else { record }

@@ -6,12 +6,13 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use isochrone_ident::Hlc;
+use isochrone_ident::{Hlc, LAZY_FREE_ELEMENTS_MIN, free_lazily};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::collection::CollectionKind;
 use super::element::{Dot, Element};
+use super::spans::{KeptParts, NodeSpan, widen};
 use super::unread::Unread;
 
 const LEAF_ITEMS_MAX: usize = 16;
@@ -110,6 +111,8 @@ enum Node {
         removed_at: Option<Hlc>,
         /// The item with the oldest live part. It is computed on demand.
         oldest: OnceLock<Option<Arc<Item>>>,
+        /// Of all items that it has had. Only the root has them.
+        spans: Vec<NodeSpan>,
         children: [Option<Arc<Node>>; 16],
     },
 }
@@ -129,7 +132,10 @@ impl Node {
     /// Returns the item that it replaced.
     fn insert(place: &mut Option<Arc<Self>>, item: Arc<Item>, depth: u32) -> Option<Arc<Item>> {
         match Arc::make_mut(place.get_or_insert_with(|| Arc::new(Self::Leaf(Vec::new())))) {
-            Self::Branch { changed_at, removed_at, oldest, children } => {
+            Self::Branch { changed_at, removed_at, oldest, spans, children } => {
+                if depth == 0 {
+                    widen(spans, &item.element);
+                }
                 let affects = |oldest: &Arc<Item>| {
                     oldest.key() == item.key() || item.element.oldest().is_some_and(|dot| Some(dot) < oldest.element.oldest())
                 };
@@ -147,8 +153,13 @@ impl Node {
                 }
                 if items.len() > LEAF_ITEMS_MAX && depth < DEPTH_MAX {
                     let items = std::mem::take(items);
-                    let children = Default::default();
-                    *place = Some(Arc::new(Self::Branch { changed_at: Hlc::ZERO, removed_at: None, oldest: OnceLock::new(), children }));
+                    *place = Some(Arc::new(Self::Branch {
+                        changed_at: Hlc::ZERO,
+                        removed_at: None,
+                        oldest: OnceLock::new(),
+                        spans: Vec::new(),
+                        children: Default::default(),
+                    }));
                     items.into_iter().for_each(|item| drop(Self::insert(place, item, depth)));
                 }
                 None
@@ -193,6 +204,22 @@ impl Node {
                 oldest.get_or_init(|| children.iter().flatten().filter_map(|child| child.oldest()).min_by_key(age).cloned()).as_ref()
             }
         }
+    }
+
+    fn find(&self, is_wanted: &dyn Fn(&Item) -> bool) -> Option<&Arc<Item>> {
+        match self {
+            Self::Leaf(items) => items.iter().find(|item| is_wanted(item)),
+            Self::Branch { children, .. } => children.iter().flatten().find_map(|child| child.find(is_wanted)),
+        }
+    }
+
+    /// Whether no other version has this node, or any of the `levels` below it.
+    fn is_unshared(self: &Arc<Self>, levels: u32) -> bool {
+        Arc::strong_count(self) == 1
+            && match &**self {
+                Self::Branch { children, .. } if levels > 0 => children.iter().flatten().all(|child| child.is_unshared(levels - 1)),
+                _ => true,
+            }
     }
 
     /// Visits the items that changed at or after `from`, in the order of their keys.
@@ -337,9 +364,26 @@ impl Elements {
         earliest
     }
 
+    /// Some live item of a kind.
+    pub(super) fn any_live(&self, kind: CollectionKind) -> Option<&Arc<Item>> {
+        self.require_all();
+        self.root.as_ref()?.find(&|item| item.kind == kind && item.element.is_live())
+    }
+
+    /// It visits only the items that changed after the first part that is kept, and none if all parts are.
     pub(super) fn filtered(&self, keeps: PartFilter<'_>) -> Self {
-        let mut kept = Self { unread: self.unread.clone().filter(|unread| unread.is_kept_by(keeps)), ..Self::default() };
-        self.visit_read(Hlc::ZERO, &mut |item| {
+        let unread = self.unread.clone().filter(|unread| unread.is_kept_by(keeps));
+        let kept_parts = match self.root.as_deref() {
+            Some(Node::Branch { spans, .. }) => KeptParts::of(spans.iter().copied(), &self.counts, keeps),
+            _ => KeptParts::From(Hlc::ZERO),
+        };
+        let mut kept = Self { root: None, counts: ElementCounts::default(), unread };
+        let from = match kept_parts {
+            KeptParts::All => return Self { root: self.root.clone(), counts: self.counts, unread: kept.unread.take() },
+            KeptParts::Nothing => return kept,
+            KeptParts::From(from) => from,
+        };
+        self.visit_read(from, &mut |item| {
             if item.element.parts().all(|(dot, is_live)| keeps(item.kind, dot, is_live)) {
                 kept.insert_item(Arc::clone(item));
                 return;
@@ -385,6 +429,17 @@ impl Elements {
     }
 }
 
+impl Drop for Elements {
+    /// Only the last version of a large collection has much to free. One that a write has replaced shares nearly all of its nodes.
+    fn drop(&mut self) {
+        if self.counts.len() >= LAZY_FREE_ELEMENTS_MIN
+            && let Some(root) = self.root.take_if(|root| root.is_unshared(2))
+        {
+            free_lazily(root);
+        }
+    }
+}
+
 impl PartialEq for Elements {
     fn eq(&self, other: &Self) -> bool {
         let mut is_equal = self.len() == other.len() && self.bytes() == other.bytes();
@@ -397,3 +452,77 @@ impl PartialEq for Elements {
 }
 
 impl Eq for Elements {}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use isochrone_ident::{NodeId, lazy_free_queue};
+    use proptest::prelude::*;
+
+    use super::super::element::FieldWrite;
+    use super::*;
+
+    fn add(elements: &mut Elements, name: u64, node: u128, at: u64) {
+        let name = Bytes::from(name.to_string());
+        let mut element = elements.get(CollectionKind::Set, &name).cloned().unwrap_or_default();
+        element.writes.push(FieldWrite::new(Dot { at: Hlc(at), node: NodeId(node) }, Hlc(at), Bytes::new()));
+        elements.insert(CollectionKind::Set, name, element);
+    }
+
+    /// Node 1 has added the members at the times 1 to `count`.
+    fn set_of(count: u64) -> Elements {
+        let mut elements = Elements::default();
+        (1..=count).for_each(|number| add(&mut elements, number, 1, number));
+        elements
+    }
+
+    proptest! {
+        #[test]
+        fn r15_a_filter_that_skips_items_has_the_result_of_one_that_visits_all(
+            writes in prop::collection::vec((0..200_u64, 0..3_u128, 1..100_u64), 0..300),
+            cuts in prop::array::uniform3(prop_oneof![Just(0), Just(100), 0..100_u64]),
+        ) {
+            let mut elements = Elements::default();
+            writes.into_iter().for_each(|(name, node, at)| add(&mut elements, name, node, at));
+            let keeps = |dot: Dot| dot.at.0 > cuts[dot.node.0 as usize];
+            let mut expected = Elements::default();
+            elements.for_each(&mut |item| {
+                let element = item.element.filtered(|dot, _| keeps(dot));
+                if !element.is_empty() {
+                    expected.insert(item.kind, item.name.clone(), element);
+                }
+            });
+            prop_assert_eq!(elements.filtered(&|_, dot, _| keeps(dot)), expected);
+        }
+    }
+
+    #[test]
+    fn r15_a_delete_does_not_visit_the_members_that_it_removes() {
+        let mut elements = set_of(20_000);
+        add(&mut elements, 0, 2, 30_000);
+        for (removed_through, kept) in [(0, 20_001), (20_000, 1), (30_000, 0)] {
+            let calls = Cell::new(0);
+            let keeps = |_, dot: Dot, _| {
+                calls.set(calls.get() + 1);
+                dot.at.0 > removed_through
+            };
+            assert_eq!(elements.filtered(&keeps).len(), kept);
+            assert!(calls.get() < 100, "{} calls for a delete through {removed_through}", calls.get());
+        }
+    }
+
+    #[test]
+    fn r15_only_the_last_version_of_a_large_collection_is_freed_lazily() {
+        let first = set_of(20_000);
+        let mut last = first.clone();
+        add(&mut last, 0, 1, 30_000);
+        let [first_root, last_root] = [&first, &last].map(|elements| Arc::downgrade(elements.root.as_ref().expect("it has members")));
+        let queue = lazy_free_queue().expect("no other test takes it");
+        drop(first);
+        drop(last);
+        assert_eq!([first_root.strong_count(), last_root.strong_count()], [0, 1]);
+        queue.try_iter().for_each(drop);
+        assert_eq!(last_root.strong_count(), 0);
+    }
+}

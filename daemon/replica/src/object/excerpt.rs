@@ -12,7 +12,8 @@ use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128_with_seed};
 use super::codec::{decode_element, encode_element};
 use super::collection::score_of;
 use super::elements::{ElementCounts, Elements, Item};
-use super::unread::{NodeSpan, Selection, Unread};
+use super::spans::{NodeSpan, widen};
+use super::unread::{Selection, Unread};
 use super::{CollectionKind, RedisObject};
 use crate::{Record, State};
 
@@ -173,12 +174,7 @@ impl ElementTotals {
         self.counts.add(&element.0);
         self.payload_bytes += element.payload_bytes();
         self.sum = self.sum.wrapping_add(element.hash());
-        for dot in element.0.element.dots() {
-            match self.spans.iter_mut().find(|span| span.node == dot.node) {
-                Some(span) => *span = NodeSpan { earliest: span.earliest.min(dot.at), latest: span.latest.max(dot.at), ..*span },
-                None => self.spans.push(NodeSpan { node: dot.node, earliest: dot.at, latest: dot.at }),
-            }
-        }
+        widen(&mut self.spans, &element.0.element);
     }
 
     fn subtract(&mut self, element: &StoredElement) {

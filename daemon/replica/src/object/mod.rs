@@ -23,6 +23,7 @@ mod eviction;
 pub(crate) mod excerpt;
 pub(crate) mod outdated;
 mod parts;
+mod spans;
 pub(crate) mod unread;
 
 use std::borrow::Cow;

@@ -13,12 +13,11 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use isochrone_ident::{Hlc, NodeId, lock};
-use serde::{Deserialize, Serialize};
+use isochrone_ident::{Hlc, lock};
 
 use super::collection::CollectionKind;
-use super::element::Dot;
 use super::elements::{ElementCounts, Item, PartFilter};
+use super::spans::{KeptParts, NodeSpan};
 
 /// Some elements of an object.
 #[derive(Debug, Clone, Default)]
@@ -55,14 +54,6 @@ impl Selection {
         let is_removed = self.removed_by > Hlc::ZERO && removed_at.is_some_and(|at| at <= self.removed_by);
         is_removed || self.changed_from.is_some_and(|from| from <= changed_at)
     }
-}
-
-/// Bounds on the times at which one node began parts of elements.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct NodeSpan {
-    pub(super) node: NodeId,
-    pub(super) earliest: Hlc,
-    pub(super) latest: Hlc,
 }
 
 #[derive(Debug)]
@@ -127,42 +118,12 @@ impl Unread {
     /// Whether a filter keeps these elements. If it keeps only some parts, their elements are missing. Once they are selected, the filter
     /// keeps none of the rest.
     pub(super) fn is_kept_by(&self, keeps: PartFilter<'_>) -> bool {
-        let mut keeps_all = true;
-        let mut kept_from = None::<Hlc>;
-        for kind in CollectionKind::ALL.into_iter().filter(|kind| self.counts.len_of(*kind) > 0) {
-            for &NodeSpan { node, earliest, latest } in &self.spans {
-                let latest = self.selection.changed_from.map_or(latest, |from| latest.min(from.previous()));
-                if latest < earliest {
-                    continue;
-                }
-                for is_live in [false, true] {
-                    let first = first_time(earliest, latest, |at| keeps(kind, Dot { at, node }, is_live));
-                    keeps_all &= first == Some(earliest);
-                    kept_from = kept_from.into_iter().chain(first).min();
-                }
-            }
-        }
-        if let Some(from) = kept_from
-            && !keeps_all
-        {
+        let unread_until = self.selection.changed_from.map_or(Hlc(u64::MAX), Hlc::previous);
+        let spans = self.spans.iter().map(|span| NodeSpan { latest: span.latest.min(unread_until), ..*span });
+        let kept = KeptParts::of(spans, &self.counts, keeps);
+        if let KeptParts::From(from) = kept {
             self.require_changed_from(from);
         }
-        kept_from.is_some()
+        kept != KeptParts::Nothing
     }
-}
-
-/// The first time in a range for which `holds` is true. It must then be true for all later ones.
-fn first_time(Hlc(mut low): Hlc, Hlc(mut high): Hlc, holds: impl Fn(Hlc) -> bool) -> Option<Hlc> {
-    if !holds(Hlc(high)) {
-        return None;
-    }
-    while low < high {
-        let middle = low.midpoint(high);
-        if holds(Hlc(middle)) {
-            high = middle;
-        } else {
-            low = middle + 1;
-        }
-    }
-    Some(Hlc(low))
 }

@@ -112,6 +112,7 @@ pub fn load_settings(
 pub fn run(loaded: Loaded, load_again: LoadAgain, options: RunOptions) -> anyhow::Result<()> {
     let filter = start_logging(&loaded.settings)?;
     MemoryAccount::of_process().set_limit(memory_limit::memory_limit_bytes());
+    start_lazy_free()?;
     let metrics = start_metrics()?;
     let traces = TraceExport::start(&loaded.settings)?;
     let RunOptions { startup, linger, on_serving } = options;
@@ -143,6 +144,13 @@ fn run_daemon(process: Arc<Process>, loaded: Loaded, kind: StartKind) -> anyhow:
 fn background_threads(configured: usize) -> usize {
     let cores = || std::thread::available_parallelism().map_or(1, usize::from);
     if configured > 0 { configured } else { (cores() / 2).max(1) }
+}
+
+fn start_lazy_free() -> anyhow::Result<()> {
+    let Some(queue) = isochrone_ident::lazy_free_queue() else { return Ok(()) };
+    let thread = std::thread::Builder::new().name("lazy-free".to_owned());
+    thread.spawn(move || queue.into_iter().for_each(drop)).context("cannot start a thread")?;
+    Ok(())
 }
 
 fn start_logging(settings: &NodeSettings) -> anyhow::Result<FilterHandle> {
