@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use isochrone_ident::Kind;
 use isochrone_replica::{CollectionKind, Edit, Record};
-use isochrone_store::internal::ReplicaStore;
+use isochrone_store::internal::{Access, ReplicaStore, StoredKey};
 use isochrone_store::{Store, StoreOptions};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -70,6 +70,43 @@ fn r15_a_flushed_collection_is_read_once_even_if_commands_only_inspect_it() {
         assert!(inspect() > 50_000);
         assert_eq!(inspect(), 0);
     });
+}
+
+/// Any read may leave a copy in the memory tier. The sizes cover a small collection, a large one, and one that a flush keeps in memory.
+#[test]
+fn r15_a_read_returns_the_last_write_however_the_collection_was_read_and_flushed_before() {
+    const ACCESSES: [Access; 3] = [Access::Use, Access::LockedUse, Access::Peek];
+    for members in [10, 1200, 5000] {
+        for earlier_access in ACCESSES {
+            for is_direct in [true, false] {
+                run_paused(async {
+                    let world = World::default();
+                    let mut store = open(&world);
+                    cache(&store, "tags", set_of(members)).await;
+                    let ns = ns("cache");
+                    let key = StoredKey { slot: slot_of(b"tags"), ns: &ns, kind: Kind::Value, key: b"tags" };
+                    for (hlc, reopens) in [(10_000, false), (10_001, true), (10_002, false)] {
+                        sleep(FLUSH_TIME).await;
+                        if reopens {
+                            store.close().await;
+                            store = open(&world);
+                        }
+                        let held = store.read(key, earlier_access).expect("reads");
+                        let latest = added(held, hlc, 1, hlc);
+                        if is_direct {
+                            cache(&store, "tags", latest.clone()).await;
+                        } else {
+                            store.commit(relaxed("tags", latest.clone())).await.expect("commits");
+                        }
+                        for access in ACCESSES {
+                            let version = store.version_of(key, access).expect("reads");
+                            assert_eq!(version, Some(latest.version), "{members} members, {earlier_access:?} and then {access:?}");
+                        }
+                    }
+                });
+            }
+        }
+    }
 }
 
 #[test]

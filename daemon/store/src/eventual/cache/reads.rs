@@ -117,9 +117,11 @@ impl Cache {
                 }
             }
             if missed.is_some() {
-                let state = entries.state_mut(position);
-                state.credits.add_local(1);
-                state.flags.set(EntryFlags::READ, true);
+                entries.state_mut(position).credits.add_local(1);
+            }
+            // The caller may keep any flushed record in the memory tier, even if the read is no use.
+            if missed.is_some() || flushed.is_some() {
+                entries.state_mut(position).flags.set(EntryFlags::READ, true);
             }
             let Some(flushed) = flushed else {
                 let Some(record) = entries.copy_at(position) else { return CacheRead::Absent };
