@@ -5,6 +5,7 @@ mod accidents;
 mod bundles;
 mod cache_engine;
 mod changing_replicas;
+mod collection_model;
 mod contention;
 mod evictions;
 mod fences;
