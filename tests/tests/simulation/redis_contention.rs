@@ -133,9 +133,17 @@ fn r7_a_command_that_fails_does_not_affect_the_rest_of_its_group() {
     let tune: fn(&mut NodeOptions) = |options| (options.value_bytes, options.typed.bytes) = (2 << 10, 2 << 10);
     play(&Plan { tune: Some(tune), ..plan(None) }, async |s| {
         s.settle(DAEMONS).await;
+        let fields = Vec::from_iter((0..20).map(|field| format!("{field:090}")));
+        for (command, reply) in [
+            ("HSET hash count 0".to_owned(), 1),
+            (format!("HSET hash {} v", fields.join(" v ")), 20),
+            (format!("HDEL hash {}", fields.join(" ")), 20),
+        ] {
+            assert_eq!(send(&s, FAR[0], DATA, &command).await.number(), Some(reply));
+        }
         let mut commands = vec!["HINCRBY hash count 1".to_owned(); 20];
-        // The fields are within the limit on values, but their record is too large to commit.
-        commands[10] = (0..400).fold("HSET hash".to_owned(), |command, field| format!("{command} {field} v"));
+        // The field is within the limit on values, but with the removed ones the record is too large to commit.
+        commands[10] = format!("HSET hash large {}", "v".repeat(1900));
         commands[11] = "SADD hash member".to_owned();
         let (mut replies, _) = send_at_once(&s, &FAR, DATA, commands).await;
         let failed: Vec<_> = replies.drain(10..12).map(|reply| reply.to_string()).collect();
