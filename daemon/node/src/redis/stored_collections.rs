@@ -1,6 +1,7 @@
 //! Large durable collections, of which a batch reads only the elements that it needs (R15).
 
 use std::ops::Range;
+use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -30,6 +31,9 @@ struct SnapshotItems {
     kind: CollectionKind,
     count: usize,
 }
+
+/// A snapshot only reads, so a panic cannot leave it half changed. The released `Value` must stay unwind safe.
+impl RefUnwindSafe for SnapshotItems {}
 
 fn item_of(element: &StoredElement) -> Option<StoredItem> {
     Some(StoredItem {

@@ -6,6 +6,7 @@
 
 use std::fmt::Debug;
 use std::ops::Range;
+use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -34,7 +35,7 @@ pub struct StoredItem {
 }
 
 /// One state of a hash, a set or a sorted set, which never changes. Its methods may wait for a disk.
-pub trait StoredItems: Debug + Send + Sync {
+pub trait StoredItems: Debug + Send + Sync + RefUnwindSafe {
     /// The number of items.
     fn count(&self) -> usize;
 
