@@ -50,45 +50,44 @@ pub(crate) fn value(write: impl FnOnce(&mut Vec<u8>)) -> HeaderValue {
     })
 }
 
-/// The two hexadecimal digits of each byte.
-const HEX_PAIRS: [[u8; 2]; 256] = {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    let mut pairs = [[0; 2]; 256];
-    let mut byte = 0;
-    while byte < pairs.len() {
-        pairs[byte] = [DIGITS[byte >> 4], DIGITS[byte & 15]];
-        byte += 1;
+/// The hexadecimal digits of two numbers, with leading zeros.
+// The compiler vectorises this loop, but not a shorter or an inlined one.
+#[inline(never)]
+fn hex_digits(numbers: &[[u8; 16]; 2]) -> [[u8; 2]; 32] {
+    let digit = |nibble: u8| nibble + if nibble < 10 { b'0' } else { b'a' - 10 };
+    let mut pairs = [[0; 2]; 32];
+    for (pair, byte) in pairs.iter_mut().zip(numbers.as_flattened()) {
+        *pair = [digit(byte >> 4), digit(byte & 15)];
     }
     pairs
-};
+}
 
-// Inlined, so that the upper bytes of a smaller number cost nothing.
-#[inline(always)]
-fn put_hex(out: &mut Vec<u8>, number: u128) {
-    let mut pairs = [[0; 2]; 16];
-    for (pair, byte) in pairs.iter_mut().zip(number.to_be_bytes()) {
-        *pair = HEX_PAIRS[usize::from(byte)];
-    }
-    let zeros = (number | 1).leading_zeros() as usize / 4;
-    out.extend_from_slice(&pairs.as_flattened()[zeros..]);
+/// Writes the digits of `number`, which are the last of `digits`, without leading zeros.
+fn put_significant(out: &mut Vec<u8>, digits: &[[u8; 2]], number: u128) {
+    let digits = digits.as_flattened();
+    let count = (number | 1).ilog2() as usize / 4 + 1;
+    out.extend_from_slice(&digits[digits.len() - count..]);
 }
 
 /// Writes a version as a strong validator: its `Display` text in quotes.
 pub(crate) fn put_etag(out: &mut Vec<u8>, version: &Version) {
-    out.put_u8(b'"');
-    put_hex(out, u128::from(version.hlc.0));
-    out.put_u8(b'-');
-    put_hex(out, version.node.0);
-    out.put_u8(b'-');
-    put_hex(out, u128::from(version.incarnation.0));
-    out.put_u8(b'"');
+    let hlc = u128::from(version.hlc.0);
+    let incarnation = u128::from(version.incarnation.0);
+    let digits = hex_digits(&[(hlc << 64 | incarnation).to_be_bytes(), version.node.0.to_be_bytes()]);
+    out.push(b'"');
+    put_significant(out, &digits[..8], hlc);
+    out.push(b'-');
+    put_significant(out, &digits[16..], version.node.0);
+    out.push(b'-');
+    put_significant(out, &digits[8..16], incarnation);
+    out.push(b'"');
 }
 
 /// Writes the strong validator of a counter, set, map or register. It consists of hexadecimal digits.
 pub(crate) fn put_state_etag(out: &mut Vec<u8>, etag: u128) {
-    out.put_u8(b'"');
-    put_hex(out, etag);
-    out.put_u8(b'"');
+    out.push(b'"');
+    put_significant(out, &hex_digits(&[[0; 16], etag.to_be_bytes()]), etag);
+    out.push(b'"');
 }
 
 /// A destination for response headers: a header map, or a buffer of HTTP/1.1 bytes.
@@ -427,16 +426,25 @@ mod tests {
         assert!(key(&"k".repeat(128)).is_ok() && key(&"k".repeat(129)).is_err());
     }
 
+    /// Uniformly random numbers would almost never be short.
+    fn any_length_u64() -> impl Strategy<Value = u64> {
+        (any::<u64>(), 0..=64_u32).prop_map(|(number, zeros)| number.unbounded_shr(zeros))
+    }
+
+    fn any_length_u128() -> impl Strategy<Value = u128> {
+        (any::<u128>(), 0..=128_u32).prop_map(|(number, zeros)| number.unbounded_shr(zeros))
+    }
+
     proptest! {
         #[test]
-        fn a_states_etag_reads_back(etag: u128) {
+        fn a_states_etag_reads_back(etag in any_length_u128()) {
             let written = value(|out| put_state_etag(out, etag));
             prop_assert_eq!(state(written.as_bytes(), false), Some(etag));
             prop_assert_eq!(super::version(written.as_bytes(), false), None);
         }
 
         #[test]
-        fn an_etag_is_written_as_the_version_displays(hlc: u64, node: u128, incarnation: u64) {
+        fn an_etag_is_the_displayed_version(hlc in any_length_u64(), node in any_length_u128(), incarnation in any_length_u64()) {
             let version = Version { hlc: Hlc(hlc), node: NodeId(node), incarnation: Incarnation(incarnation) };
             let written = value(|out| put_etag(out, &version));
             prop_assert_eq!(written.to_str().expect("ascii"), format!("\"{version}\""));
@@ -444,7 +452,7 @@ mod tests {
         }
 
         #[test]
-        fn a_number_is_written_as_it_displays(number: u64) {
+        fn a_number_is_written_as_it_displays(number in any_length_u64()) {
             let written = value(|out| put_decimal(out, number));
             prop_assert_eq!(written.to_str().expect("ascii"), number.to_string());
         }

@@ -3,6 +3,8 @@
 use http::header::HOST;
 use http::{HeaderValue, Request};
 
+use crate::byte_class::ByteClass;
+
 /// A `Host` without its port.
 pub(crate) fn host_name(host: &[u8]) -> &[u8] {
     let port = host.iter().rposition(|byte| *byte == b':').filter(|at| host[at + 1..].iter().all(u8::is_ascii_digit));
@@ -20,7 +22,7 @@ pub(crate) fn is_private_name(host: &[u8]) -> bool {
 /// Whether a `Host` is valid: empty, or a name or address with an optional port (RFC 9110 section 7.2). RFC 3986 allows a comma in a name,
 /// but it is rejected here, because it indicates two `Host` headers that an intermediary has merged.
 pub(crate) fn is_host(host: &[u8]) -> bool {
-    let name = host.iter().position(|byte| !HOST_NAME_BYTES[usize::from(*byte)]).unwrap_or(host.len());
+    let name = host.iter().position(|byte| !HOST_NAME_BYTES.contains(*byte)).unwrap_or(host.len());
     match &host[name..] {
         [] => true,
         [b':', port @ ..] => is_port(port),
@@ -33,7 +35,7 @@ pub(crate) fn is_host(host: &[u8]) -> bool {
 fn is_address(rest: &[u8]) -> bool {
     let Some(end) = rest.iter().position(|byte| *byte == b']') else { return false };
     let (address, rest) = (&rest[..end], &rest[end + 1..]);
-    let is_whole = address.contains(&b':') && address.iter().all(|byte| *byte == b':' || HOST_NAME_BYTES[usize::from(*byte)]);
+    let is_whole = address.contains(&b':') && address.iter().all(|byte| *byte == b':' || HOST_NAME_BYTES.contains(*byte));
     is_whole && (rest.is_empty() || rest.strip_prefix(b":").is_some_and(is_port))
 }
 
@@ -41,21 +43,8 @@ fn is_port(digits: &[u8]) -> bool {
     digits.iter().all(u8::is_ascii_digit) && (digits.len() < 5 || (digits.len() == 5 && digits <= &b"65535"[..]))
 }
 
-/// The bytes that are valid in a host name. It is a table because every request uses it.
-static HOST_NAME_BYTES: [bool; 256] = {
-    let (mut all, mut byte) = ([false; 256], 0);
-    while byte < 128 {
-        all[byte] = (byte as u8).is_ascii_alphanumeric();
-        byte += 1;
-    }
-    let marks = b"-._~%!$&'()*+;=";
-    let mut mark = 0;
-    while mark < marks.len() {
-        all[marks[mark] as usize] = true;
-        mark += 1;
-    }
-    all
-};
+/// The bytes that are valid in a host name.
+static HOST_NAME_BYTES: ByteClass = ByteClass::alphanumeric_and(b"-._~%!$&'()*+;=");
 
 /// Whether the request's authority and all its `Host` headers are valid.
 pub(crate) fn has_valid_host<B>(request: &Request<B>) -> bool {

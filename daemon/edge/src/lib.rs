@@ -81,6 +81,7 @@ mod api;
 mod auth;
 mod body;
 mod budget;
+mod byte_class;
 mod connection;
 mod cors;
 mod deprecated;

@@ -125,6 +125,7 @@ impl Activity {
 
     /// Whether the connection is draining.
     #[must_use]
+    #[inline]
     pub fn is_draining(&self) -> bool {
         self.is_draining.load(Ordering::Relaxed)
     }

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use super::Api;
 use super::read::{ABSENT, KV, PREFIX, put_kind, put_source, put_validity, session_text};
 use crate::budget::SMALL_BYTES;
+use crate::byte_class::ByteClass;
 use crate::cors;
 use crate::headers::{self, HeaderSink};
 use crate::http1_server::{SimpleClient, SimpleRead};
@@ -23,15 +24,16 @@ use crate::problem::{ApiProblem, Kind};
 /// The response body for an absent key.
 static NOT_FOUND: LazyLock<Bytes> = LazyLock::new(|| Kind::NotFound.because(ABSENT).line().into());
 
-/// Whether a path byte is neither an escape nor a delimiter (RFC 3986 section 3.3).
-const fn is_literal(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~' | b'/' | b':' | b'@' | b'+' | b',' | b'=' | b'!' | b'$')
-}
+/// The path bytes that are neither an escape nor a delimiter (RFC 3986 section 3.3).
+static LITERAL_BYTES: ByteClass = ByteClass::alphanumeric_and(b"-._~/:@+,=!$");
 
 /// Extracts the namespace and key from a target, if they need no decoding.
 pub(super) fn split_target(target: &str) -> Option<(&str, &str)> {
-    let (ns, key) = target.strip_prefix(PREFIX)?.split_once('/')?;
-    ((1..=Key::BYTES_MAX).contains(&key.len()) && key.bytes().all(is_literal)).then_some((ns, key))
+    let path = target.strip_prefix(PREFIX)?;
+    let slash = path.bytes().position(|byte| byte == b'/')?;
+    let key = &path[slash + 1..];
+    let is_literal = (1..=Key::BYTES_MAX).contains(&key.len()) && key.bytes().all(|byte| LITERAL_BYTES.contains(byte));
+    is_literal.then(|| (&path[..slash], key))
 }
 
 /// Whether a list of entity tags matches `object`. Usually it is exactly the tag that was sent earlier, so that is compared first.

@@ -284,6 +284,7 @@ fn put_cache_status(out: &mut Vec<u8>, source: Source, ttl_seconds: Option<u64>)
     }
 }
 
+#[inline(always)] // so that the label is copied without a call
 pub(super) fn put_labelled(out: &mut Vec<u8>, label: &[u8], number: u64) {
     out.put_slice(label);
     put_decimal(out, number);

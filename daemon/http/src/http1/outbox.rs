@@ -1,6 +1,6 @@
 //! The output queue of a connection, and the pieces of a response that a fast path writes without a header map.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -23,14 +23,17 @@ const BUFFERS_KEPT: usize = 64;
 const KEPT_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of slices in one vectored write.
 const SLICES: usize = 16;
+/// The `Date` header for second 0. Every date has this length (RFC 9110 section 5.6.7).
+const EPOCH_DATE: &[u8; 37] = b"date: Thu, 01 Jan 1970 00:00:00 GMT\r\n";
 
 thread_local! {
     static BUFFERS: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
-    /// The cached `Date` value, and the second that it is for.
-    static DATE_NOW: RefCell<(u64, String)> = const { RefCell::new((0, String::new())) };
+    /// The cached `Date` header, and the second that it is for.
+    static DATE_NOW: Cell<(u64, [u8; EPOCH_DATE.len()])> = const { Cell::new((0, *EPOCH_DATE)) };
 }
 
 /// Takes a buffer from the thread's pool if `buffer` has no capacity. Idle connections hold none.
+#[inline]
 pub(super) fn borrow_buffer(buffer: &mut Vec<u8>) {
     if buffer.capacity() == 0 {
         *buffer = BUFFERS.with_borrow_mut(Vec::pop).unwrap_or_else(|| Vec::with_capacity(BUFFER_BYTES));
@@ -38,6 +41,7 @@ pub(super) fn borrow_buffer(buffer: &mut Vec<u8>) {
 }
 
 /// Returns `buffer` to the thread's pool if it is empty.
+#[inline]
 pub(super) fn return_buffer(buffer: &mut Vec<u8>) {
     if !buffer.is_empty() || buffer.capacity() == 0 {
         return;
@@ -104,6 +108,7 @@ pub struct Outbox {
 }
 
 impl Outbox {
+    #[inline]
     pub(super) fn len(&self) -> usize {
         self.pieces.iter().map(OutboxPiece::len).sum::<usize>() + self.tail.len() - self.sent
     }
@@ -138,6 +143,12 @@ impl Outbox {
             self.pieces.push_back(OutboxPiece::Bytes(tail.slice(std::mem::take(&mut self.sent)..)));
         }
         self.pieces.push_back(piece);
+    }
+
+    /// All unsent output, if it is in one buffer, as most is.
+    #[inline]
+    pub(super) fn contiguous(&self) -> Option<&[u8]> {
+        self.pieces.is_empty().then(|| &self.tail[self.sent..])
     }
 
     /// The data for the next write. The outbox must not be empty.
@@ -194,12 +205,18 @@ pub fn begin(out: &mut Vec<u8>, status: StatusCode, now: WallMicros, alt_svc: Op
 #[inline]
 pub fn put_date(out: &mut Vec<u8>, now: WallMicros) {
     let seconds = now.0 / 1_000_000;
-    DATE_NOW.with_borrow_mut(|(second, text)| {
-        if *second != seconds || text.is_empty() {
-            (*second, *text) = (seconds, httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(seconds)));
-        }
-        put_field(out, "date", text.as_bytes());
-    });
+    let (cached_seconds, cached) = DATE_NOW.get();
+    let header = if cached_seconds == seconds { cached } else { cache_date(seconds) };
+    out.extend_from_slice(&header);
+}
+
+#[cold]
+fn cache_date(seconds: u64) -> [u8; EPOCH_DATE.len()] {
+    let mut header = *EPOCH_DATE;
+    let date = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(seconds));
+    header["date: ".len()..][..date.len()].copy_from_slice(date.as_bytes());
+    DATE_NOW.set((seconds, header));
+    header
 }
 
 /// Writes one header.
@@ -222,7 +239,10 @@ pub fn end_with_length(out: &mut Vec<u8>, length: usize) {
 /// Writes a number in decimal digits.
 #[inline]
 pub fn put_decimal(out: &mut Vec<u8>, number: u64) {
-    out.put_slice(itoa::Buffer::new().format(number).as_bytes());
+    match u8::try_from(number) {
+        Ok(digit @ 0..=9) => out.push(b'0' + digit),
+        _ => out.put_slice(itoa::Buffer::new().format(number).as_bytes()),
+    }
 }
 
 #[cfg(test)]
@@ -231,6 +251,17 @@ mod tests {
     use std::os::unix::fs::FileExt;
 
     use super::*;
+
+    #[test]
+    fn the_date_follows_the_clock_in_both_directions() {
+        let example = "date: Sun, 06 Nov 1994 08:49:37 GMT\r\n";
+        let epoch = "date: Thu, 01 Jan 1970 00:00:00 GMT\r\n";
+        for (micros, expected) in [(0, epoch), (784_111_777_000_000, example), (784_111_777_999_999, example), (1, epoch)] {
+            let mut out = Vec::new();
+            put_date(&mut out, WallMicros(micros));
+            assert_eq!(out, expected.as_bytes());
+        }
+    }
 
     #[test]
     fn partial_writes_send_everything_in_order() {

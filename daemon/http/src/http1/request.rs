@@ -221,6 +221,7 @@ impl RequestHead<'_> {
 
     /// The body, if it has a length and all of it is in `input`, which starts with this head.
     #[must_use]
+    #[inline]
     pub fn buffered_body<'i>(&self, input: &'i [u8]) -> Option<&'i [u8]> {
         let Framing::Length(length) = self.framing() else { return None };
         input[self.bytes.len()..].get(..usize::try_from(length).ok()?)
@@ -284,7 +285,7 @@ impl RequestHead<'_> {
         if self.method == "CONNECT" {
             return Err(InvalidRequest::Connect);
         }
-        if self.target.contains(&b'#') {
+        if memchr::memchr(b'#', self.target).is_some() {
             return Err(InvalidRequest::Fragment);
         }
         for header in &*self.headers {

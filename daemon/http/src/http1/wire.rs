@@ -204,13 +204,17 @@ impl<'a, T: Transport> Wire<'a, T> {
     pub fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.outbox.len() > 0 {
             self.is_unflushed = true;
-            let written = match self.outbox.next() {
-                NextSend::File(file, at) => self.io.poll_send_file(cx, file, at),
-                NextSend::Slices(slices, count, is_before_file) => match &slices[..count] {
-                    [one] if is_before_file => self.io.poll_write_ahead(cx, one),
-                    [one] => Pin::new(&mut *self.io).poll_write(cx, one),
-                    many => Pin::new(&mut *self.io).poll_write_vectored(cx, many),
-                },
+            let written = if let Some(all) = self.outbox.contiguous() {
+                Pin::new(&mut *self.io).poll_write(cx, all)
+            } else {
+                match self.outbox.next() {
+                    NextSend::File(file, at) => self.io.poll_send_file(cx, file, at),
+                    NextSend::Slices(slices, count, is_before_file) => match &slices[..count] {
+                        [one] if is_before_file => self.io.poll_write_ahead(cx, one),
+                        [one] => Pin::new(&mut *self.io).poll_write(cx, one),
+                        many => Pin::new(&mut *self.io).poll_write_vectored(cx, many),
+                    },
+                }
             };
             match ready!(written)? {
                 0 => return Poll::Ready(Err(io::Error::from(io::ErrorKind::WriteZero))),
