@@ -7,7 +7,7 @@
 //   --results FILE  also write the result of every test there, as JSON
 //
 // The binary is target/release/isochrone, or the one that ISOCHRONE_BINARY names.
-// Exit code: 0 if docs/cache-policy.md explains every failure, 1 if not, 2 if the suite could not run.
+// Exit code: 0 if README.md explains every failure, 1 if not, 2 if the suite could not run.
 
 import { execFileSync, spawn } from 'node:child_process'
 import { once } from 'node:events'
@@ -21,7 +21,7 @@ import { text } from 'node:stream/consumers'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { parseArgs } from 'node:util'
 
-// Failures that the manual explains.
+// Failures that README.md explains.
 const EXPLAINED = [/^partial-store-partial-/, /^conditional-lm-fresh-no-lm$/]
 // Further ones in release 0.4.5, which is older than RFC 9111.
 const EXPLAINED_IN_RELEASE = [

@@ -1,4 +1,4 @@
-"""Compares a file of docs/examples/sites with the application's own nginx file, on generated requests. See docs/testing.md."""
+"""Compares a file of docs/examples/sites with the application's own nginx file, on generated requests. See ../README.md."""
 
 import argparse
 import collections
@@ -164,7 +164,7 @@ def normalised(seen: dict[str, str]) -> dict[str, str]:
 
 
 def verdict(site: str, request: Request, theirs: dict[str, str], ours: dict[str, str]) -> str | None:
-    """Returns "equal", or a difference that docs/from-nginx-varnish.md lists."""
+    """Returns "equal", or a difference that ../README.md lists."""
     if site == "lemmy" and "got-x-forwarded-proto" in ours:
         # Its file is for an nginx behind another one, which sets this header.
         ours = ours | {"got-x-forwarded-proto": ""}

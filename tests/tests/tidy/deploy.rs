@@ -502,20 +502,6 @@ fn the_readme_begins_with_the_two_commands() {
 }
 
 #[test]
-fn files_that_the_manual_links_to_exist() {
-    let pages = files_under(&root().join("docs"), "md");
-    assert!(pages.len() > 5);
-    for page in pages.into_iter().chain(["README.md", "CHANGELOG.md"].map(|name| root().join(name))) {
-        let text = fs::read_to_string(&page).expect("a page");
-        let prose: String = text.split('`').step_by(2).collect();
-        let links = prose.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next());
-        for link in links.filter(|link| !link.contains("://")) {
-            assert!(page.with_file_name(link).exists(), "{}: {link}", page.display());
-        }
-    }
-}
-
-#[test]
 fn scripts_are_valid_and_executable() {
     let bash = [".ci/run", "deploy/check", "deploy/package/build"].map(|script| ("bash", script));
     let sh = ["deploy/compose/make-certs.sh", "deploy/package/debian/postinst", "deploy/package/debian/prerm"].map(|script| ("sh", script));

@@ -9,6 +9,7 @@
 
 mod config_modules;
 mod deploy;
+mod manual;
 mod members;
 mod node_parts;
 mod wording;

@@ -80,7 +80,7 @@ fn check(costs: &[Cost]) -> Result<(), Failure> {
     }
     match regressions(costs, &recorded)?.join("; ") {
         found if found.is_empty() => Ok(()),
-        found => Err(format!("{found}. Find out why, or run `cargo cost --record` as docs/testing.md describes").into()),
+        found => Err(format!("{found}. Find out why, or run `cargo cost --record` as tests/README.md describes").into()),
     }
 }
 

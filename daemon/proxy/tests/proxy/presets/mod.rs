@@ -1,7 +1,7 @@
 //! Each preset in front of a model of its application.
 //!
-//! The expected results follow the Varnish configuration that `docs/presets.md` names, with the differences that it lists. A test's
-//! requests are sent in order to one cache.
+//! The expected results follow the Varnish configuration that `config/src/presets/README.md` names, with the differences that it lists.
+//! A test's requests are sent in order to one cache.
 
 mod api_platform;
 mod drupal;
