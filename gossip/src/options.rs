@@ -104,7 +104,8 @@ pub struct Bounds {
     pub inbound_bulk_calls_max: usize,
     /// The maximum number of open inbound channels. Default 1,024.
     pub inbound_channels_max: usize,
-    /// The maximum total size of request bodies in memory. Default 256 MiB.
+    /// The maximum total size of request bodies in memory. Further calls get `busy`. Large ones leave an eighth to small ones, unless the
+    /// largest frame needs it. Default 256 MiB.
     pub inbound_bytes_max: usize,
     /// The maximum number of open streams per connection. Default 1,024.
     pub streams_max: u32,
@@ -127,6 +128,14 @@ pub struct Bounds {
     pub gateways: usize,
     /// The time allowed for leaving: notifying the peers and letting calls end. Default 1 s.
     pub leave_timeout: Duration,
+}
+
+impl Bounds {
+    /// Lowers `inbound_bytes_max` to `bytes`, or as far as leaves space for the largest frame beside small calls.
+    pub fn limit_inbound_bytes(&mut self, bytes: usize) {
+        let bytes_min = self.frame_bytes_max.saturating_add(self.frame_bytes_max / 4);
+        self.inbound_bytes_max = self.inbound_bytes_max.min(bytes).max(bytes_min);
+    }
 }
 
 impl Default for Bounds {

@@ -6,14 +6,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use isochrone_ident::lock;
 use quinn::{ConnectionError, RecvStream, SendStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{debug, info};
 
 use crate::channel::{Channel, ChannelHold};
 use crate::links::PeerLink;
 use crate::metrics::served;
-use crate::shared::{InboundLimits, MeshCore};
+use crate::shared::MeshCore;
 use crate::wire::{
     CloseCode, FrameError, OpeningFrame, ResponseFrame, Traffic, frame_of, length_of, read_body, read_header, read_length, truncated_reason,
 };
@@ -133,7 +133,7 @@ impl ServedStream<'_> {
     async fn body(&mut self) -> Result<Option<CallBody>, FrameError> {
         let length = read_length(&mut self.receive, self.core.options.bounds.frame_bytes_max).await?;
         let length = length.ok_or(FrameError::Malformed("call without a body"))?;
-        let Some(reservation) = reserve_memory(&self.core.inbound.bytes, length) else { return Ok(None) };
+        let Some(reservation) = self.core.inbound.reserve_body(length) else { return Ok(None) };
         Ok(Some(CallBody { bytes: read_body(&mut self.receive, length).await?, _reservation: reservation }))
     }
 
@@ -195,9 +195,4 @@ impl ServedStream<'_> {
 struct CallBody {
     bytes: Bytes,
     _reservation: OwnedSemaphorePermit,
-}
-
-fn reserve_memory(semaphore: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemaphorePermit> {
-    let units = u32::try_from(bytes / InboundLimits::UNIT_BYTES + 1).ok()?;
-    semaphore.clone().try_acquire_many_owned(units).ok()
 }

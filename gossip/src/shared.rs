@@ -8,7 +8,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use isochrone_ident::{NodeId, Region, lock};
 use quinn::Endpoint;
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
@@ -88,22 +88,40 @@ pub(crate) struct InboundLimits {
     pub(crate) bulk_calls: Arc<Semaphore>,
     pub(crate) channels: Arc<Semaphore>,
     /// In units of [`InboundLimits::UNIT_BYTES`].
-    pub(crate) bytes: Arc<Semaphore>,
+    bytes: Arc<Semaphore>,
+    /// The units that large bodies leave free, so that a burst of them does not turn away votes and locks.
+    kept_for_small: usize,
 }
 
 impl InboundLimits {
     /// Request bodies are counted in kibibytes.
-    pub(crate) const UNIT_BYTES: usize = 1024;
+    const UNIT_BYTES: usize = 1024;
+    const SMALL_BYTES: usize = 64 << 10;
 
     pub(crate) fn new(bounds: &crate::Bounds) -> Self {
         let of = |permits: usize| Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)));
+        let units = bounds.inbound_bytes_max / Self::UNIT_BYTES;
         Self {
             handshakes: of(bounds.handshakes_max),
             calls: of(bounds.inbound_calls_max),
             bulk_calls: of(bounds.inbound_bulk_calls_max),
             channels: of(bounds.inbound_channels_max),
-            bytes: of(bounds.inbound_bytes_max / Self::UNIT_BYTES),
+            bytes: of(units),
+            kept_for_small: (units / 8).min(units.saturating_sub(Self::units_of(bounds.frame_bytes_max))),
         }
+    }
+
+    fn units_of(bytes: usize) -> usize {
+        bytes / Self::UNIT_BYTES + 1
+    }
+
+    /// Reserves memory for a request body, if there is enough.
+    pub(crate) fn reserve_body(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let units = Self::units_of(bytes);
+        if bytes > Self::SMALL_BYTES && self.bytes.available_permits() < units + self.kept_for_small {
+            return None;
+        }
+        Arc::clone(&self.bytes).try_acquire_many_owned(u32::try_from(units).ok()?).ok()
     }
 }
 

@@ -15,6 +15,7 @@ import tempfile
 import threading
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -284,6 +285,27 @@ def replicate(daemon):
             other.process.kill()
 
 
+def forward(daemon):
+    """A larger neighbour forwards 200 MB of writes at once, while a script has their key. This daemon is the home of about half the keys."""
+    slow_script = "for _ = 1, 4e7 do end return redis.call('strlen', KEYS[1])"
+    neighbour = Daemon(daemon.directory / "neighbour", None, {}, seed=daemon)
+    try:
+        served = []
+        clients = [Redis(neighbour, 1) for _ in range(204)]
+        with ThreadPoolExecutor(len(clients)) as threads:
+            for key in range(8):
+                scripts = [threads.submit(client, "EVAL", slow_script, 1, key) for client in clients[:4]]
+                writes = [threads.submit(client, "SETRANGE", key, 0, LARGE) for client in clients[4:]]
+                while not all(future.done() for future in scripts + writes):
+                    daemon.watch(0.1)
+                served.append(sum(not write.exception() for write in writes))
+        assert all(served), served
+        return f"{served} of 200 writes were served"
+    finally:
+        neighbour.process.terminate()
+        neighbour.process.wait()
+
+
 def multiplex(daemon):
     """10,000 streams of HTTP/2 over TLS each request another large response, through small windows."""
     urls = daemon.directory / "urls"
@@ -300,6 +322,7 @@ def multiplex(daemon):
 
 CASES = {
     "replica-256": (256, replicate),
+    "forwarded-256": (256, forward),
     "http2-256": (256, multiplex),
     "keys-256": (256, hold_a_million_keys),
     "stalled-256": (256, stall_at_once),

@@ -120,6 +120,25 @@ async fn a_busy_peer_says_so_and_its_service_sees_nothing() {
 }
 
 #[tokio::test]
+async fn large_bodies_are_bounded_and_leave_space_for_small_ones() {
+    let ca = authority();
+    let mut small = options(&ca, 1, &[]);
+    small.bounds.frame_bytes_max = 800 << 10;
+    small.bounds.limit_inbound_bytes(0);
+    let a = start(small, std::sync::Arc::new(RealSockets::default())).await;
+    let b = real(&ca, 2, &[a.address()]).await;
+    until_meshed(&[&a, &b]).await;
+    let largest = b.mesh.call(a.id(), Call::new(HANG, Bytes::from(vec![0; 800 << 10]), SECOND * 3));
+    let others = async {
+        until_async("the largest call hangs", SECOND * 2, || a.service.count(HANG) == 1).await;
+        let echo = |bytes| b.mesh.call(a.id(), Call::new(ECHO, Bytes::from(vec![0; bytes]), SECOND));
+        assert_eq!(echo(150 << 10).await, Err(CallError::Busy(a.id())), "it would fit, but only in the space for small calls");
+        assert!(echo(60 << 10).await.is_ok());
+    };
+    let _ = tokio::join!(largest, others);
+}
+
+#[tokio::test]
 async fn a_dead_peer_is_noticed_within_three_seconds() {
     let ca = authority();
     let a = real(&ca, 1, &[]).await;

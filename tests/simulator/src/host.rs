@@ -126,6 +126,8 @@ fn mesh(world: &Arc<World>, me: usize, seed: u64) -> MakeMesh {
             ..MeshOptions::new(identity, credentials, store, incarnation, world.wall(me), seed)
         };
         mesh.bounds.frame_bytes_max = options(&world, me).frame_bytes;
+        // About what the smallest daemon has.
+        mesh.bounds.limit_inbound_bytes(24 << 20);
         mesh
     })
 }

@@ -47,6 +47,19 @@ fn r3_a_read_waits_for_the_write_at_a_silent_home_until_that_is_declared_dead() 
     assert!(old_values(None, 20_000) > 0, "a partition does not fail the reads");
 }
 
+/// One daemon has no replica of the key, and forwards more at once than the home admits.
+#[test]
+fn r4_writes_wait_for_a_home_that_has_no_memory_for_them() {
+    play(&Plan { cluster_file: CLUSTER_FILE, ..scripted(None) }, async |s| {
+        s.settle_with_slots().await;
+        let command = format!("SETRANGE key 0 {}", "x".repeat(1_000_000));
+        for daemon in 0..3 {
+            let replies = join_all((0..28).map(|_| send(&s, daemon, PAIR, &command))).await;
+            assert!(replies.iter().all(|reply| reply == "1000000"), "at {daemon}: {replies:?}");
+        }
+    });
+}
+
 /// Daemon 2 forwards the transactions on some keys, and they arrive before its earlier writes are replicated.
 #[test]
 fn r3_a_listing_in_a_transaction_has_the_previous_write_of_its_client() {

@@ -143,18 +143,6 @@ pub struct SubscriptionChanges {
     pub counts: Vec<(Namespace, SubscriptionKind, Bytes, u32)>,
 }
 
-/// A payload that counts against the budget once, until its last subscriber has it.
-struct ChargedPayload {
-    payload: Bytes,
-    _charge: MemoryCharge,
-}
-
-impl AsRef<[u8]> for ChargedPayload {
-    fn as_ref(&self) -> &[u8] {
-        &self.payload
-    }
-}
-
 impl Channels {
     /// Queued messages count against `memory`.
     #[doc(hidden)]
@@ -252,9 +240,7 @@ impl Channels {
         }
         let bytes = channel.len() + payload.len() + receivers.len() * MESSAGE_OVERHEAD_BYTES;
         let is_memory_short = !self.memory.has_room(bytes);
-        let mut charge = MemoryCharge::new(&self.memory);
-        charge.set(bytes);
-        let payload = Bytes::from_owner(ChargedPayload { payload: payload.clone(), _charge: charge });
+        let payload = MemoryCharge::attach(&self.memory, bytes, payload.clone());
         for (pattern, mailbox) in receivers {
             mailbox.push(ChannelMessage { pattern, channel: channel.clone(), payload: payload.clone() }, is_memory_short);
         }

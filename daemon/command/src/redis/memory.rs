@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use isochrone_ident::MemoryAccount;
 
 use crate::Refusal;
@@ -92,6 +93,14 @@ impl MemoryCharge {
         Self { budget: Arc::clone(budget), bytes: 0 }
     }
 
+    /// Charges `bytes`, even beyond the limit, until the last clone of the returned payload is dropped.
+    #[must_use]
+    pub fn attach(budget: &Arc<MemoryBudget>, bytes: usize, payload: Bytes) -> Bytes {
+        let mut charge = Self::new(budget);
+        charge.set(bytes);
+        Bytes::from_owner(ChargedPayload { payload, _charge: charge })
+    }
+
     /// Its size.
     #[must_use]
     pub const fn bytes(&self) -> usize {
@@ -116,6 +125,17 @@ impl MemoryCharge {
         }
         self.set(bytes);
         true
+    }
+}
+
+struct ChargedPayload {
+    payload: Bytes,
+    _charge: MemoryCharge,
+}
+
+impl AsRef<[u8]> for ChargedPayload {
+    fn as_ref(&self) -> &[u8] {
+        &self.payload
     }
 }
 

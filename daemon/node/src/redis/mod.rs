@@ -56,7 +56,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use isochrone_command::internal::{MemoryBudget, RefusedCommands};
+use isochrone_command::internal::{MEMORY_POLL, MemoryBudget, MemoryCharge, RefusedCommands, UNCHARGED_BYTES};
 use isochrone_command::{Channels, RedisDatabase, Refusal};
 use isochrone_config::{ByteSize, NamespaceSpec};
 use isochrone_gossip::{Call, CallError, PeerBytes};
@@ -103,6 +103,8 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a daemon that has not heard of cluster format 3 waits for the other members to report it.
 const FORMAT_WAIT: Duration = Duration::from_secs(1);
 const SCRIPT_CACHE_BYTES: usize = 16 << 20;
+/// The longest pause before a request is sent again to a busy peer.
+const BUSY_BACKOFF_MAX: Duration = Duration::from_millis(320);
 /// A collection is backed up as one record, which takes a few hundred bytes of memory per element.
 const ELEMENTS_MAX: usize = 1_000_000;
 /// The same until the upgrade from 0.5.0 is finished.
@@ -245,11 +247,19 @@ impl RedisPath {
         database.namespaces().try_for_each(|ns| spec_of(&view, ns).map(drop))
     }
 
-    /// Calls a peer once. A request that may write is never sent again (R4).
+    /// Calls a peer. A request that may write is sent again only if the peer was too busy to read it (R4).
     async fn call<T: DeserializeOwned>(&self, peer: NodeId, request: &RedisRequest, deadline: Instant) -> Result<T, CallError> {
-        let timeout = deadline.saturating_duration_since(Instant::now());
-        let call = Call { retries: false, ..Call::new(wire::REDIS, wire::encode(request), timeout) };
-        wire::read(&self.local.mesh.ask(peer, call).await?).map_err(|error| CallError::Refused(error.to_string()))
+        let body = wire::encode(request);
+        let mut backoff = MEMORY_POLL;
+        loop {
+            let timeout = deadline.saturating_duration_since(Instant::now());
+            let call = Call { retries: false, ..Call::new(wire::REDIS, body.clone(), timeout) };
+            match self.local.mesh.ask(peer, call).await {
+                Err(CallError::Busy(_)) if Instant::now() + BUSY_BACKOFF_MAX < deadline => tokio::time::sleep(backoff).await,
+                response => return wire::read(&response?).map_err(|error| CallError::Refused(error.to_string())),
+            }
+            backoff = BUSY_BACKOFF_MAX.min(2 * backoff);
+        }
     }
 
     /// Like [`Self::call`], for a request that changes no key. It gives up once the peer is unreachable.
@@ -263,6 +273,12 @@ impl RedisPath {
 
     /// Serves [`wire::REDIS`].
     pub(crate) async fn serve(self: &Arc<Self>, from: NodeId, body: &PeerBytes, deadline: Instant) -> Result<Bytes, ExchangeError> {
+        let response = self.respond_to_peer(from, body, deadline).await?;
+        // Until it is sent, it counts like the reply to a client of this daemon (R8).
+        Ok(if response.len() > UNCHARGED_BYTES { MemoryCharge::attach(&self.state.memory, response.len(), response) } else { response })
+    }
+
+    async fn respond_to_peer(self: &Arc<Self>, from: NodeId, body: &PeerBytes, deadline: Instant) -> Result<Bytes, ExchangeError> {
         Ok(match wire::read(body)? {
             RedisRequest::Run(batch) => wire::encode(&self.run_forwarded(from, batch, ForwardedOptions::default(), deadline).await),
             RedisRequest::RunWithNotices(batch, options) => wire::encode(&self.run_forwarded(from, batch, options, deadline).await),

@@ -58,8 +58,9 @@ pub(crate) fn strong_store_options(settings: &NodeSettings, environment: &Enviro
 pub(crate) fn mesh_bounds(settings: &NodeSettings) -> Bounds {
     let peer = &settings.peer;
     let usual = Bounds::default();
-    let window_bytes_max = |share: u64| u32::try_from(MemoryAccount::of_process().limit_bytes() / share).unwrap_or(u32::MAX);
-    Bounds {
+    let account = MemoryAccount::of_process();
+    let window_bytes_max = |share: u64| u32::try_from(account.limit_bytes() / share).unwrap_or(u32::MAX);
+    let mut bounds = Bounds {
         stream_window_bytes: usual.stream_window_bytes.min(window_bytes_max(128)),
         connection_window_bytes: usual.connection_window_bytes.min(window_bytes_max(32)),
         idle_timeout: peer.idle_timeout.duration(),
@@ -73,7 +74,10 @@ pub(crate) fn mesh_bounds(settings: &NodeSettings) -> Bounds {
         retry_percent: (peer.retry_budget * 100.0).round() as u32,
         gateways: peer.gateways,
         ..usual
-    }
+    };
+    // A neighbour with more memory forwards as much as its own limit allows.
+    bounds.limit_inbound_bytes(usize::try_from(account.buffer_bytes_max() / 2).unwrap_or(usize::MAX));
+    bounds
 }
 
 /// The council's timers and limits.
