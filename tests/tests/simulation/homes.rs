@@ -52,10 +52,15 @@ fn r3_a_read_waits_for_the_write_at_a_silent_home_until_that_is_declared_dead() 
 fn r4_writes_wait_for_a_home_that_has_no_memory_for_them() {
     play(&Plan { cluster_file: CLUSTER_FILE, ..scripted(None) }, async |s| {
         s.settle_with_slots().await;
-        let command = format!("SETRANGE key 0 {}", "x".repeat(1_000_000));
+        // A pipeline is forwarded as one call, here of about 1 MB.
+        let commands = vec![format!("SETRANGE key 0 {}", "x".repeat(60_000)); 16];
         for daemon in 0..3 {
-            let replies = join_all((0..28).map(|_| send(&s, daemon, PAIR, &command))).await;
-            assert!(replies.iter().all(|reply| reply == "1000000"), "at {daemon}: {replies:?}");
+            let pipelines = (0..30).map(|_| {
+                let commands = commands.clone();
+                s.at(daemon, async move |node, _| Connection::open(&node).pipeline(PAIR, &commands).await)
+            });
+            let replies = Vec::from_iter(join_all(pipelines).await.iter().flatten().map(Reply::to_string));
+            assert!(replies.iter().all(|reply| reply == "60000"), "at {daemon}: {:?}", BTreeSet::from_iter(replies));
         }
     });
 }

@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use isochrone_ident::{Key, Kind, Namespace, Slot, Version};
+use isochrone_ident::{Key, Kind, MemoryAccount, Namespace, Slot, Version};
 use isochrone_replica::Record;
 use isochrone_replica::internal::{Selection, is_large_collection};
 use tokio::sync::Semaphore;
@@ -26,6 +26,10 @@ use crate::{Driver, ReadError, Store};
 
 /// The reads that a store has at the disk at once. Further ones queue.
 const IO_THREADS: usize = 32;
+/// A larger record is loaded only once memory is reserved for it. A read takes several times the record's size until it has decoded it.
+const UNRESERVED_BYTES: u64 = 64 << 10;
+/// The large records that are being loaded may have the process's buffers divided by this.
+const LOADING_SHARE: u64 = 16;
 
 /// The name of a record.
 #[derive(Debug, Clone, Copy)]
@@ -99,11 +103,73 @@ impl Lookup {
 pub(crate) struct IoThreads {
     driver: Driver,
     idle: Arc<Semaphore>,
+    /// The bytes that further large records may have, and that all may have.
+    loading: Arc<Semaphore>,
+    loading_bytes_max: u32,
 }
 
 impl IoThreads {
     pub(crate) fn new(driver: Driver) -> Self {
-        Self { driver, idle: Arc::new(Semaphore::new(IO_THREADS)) }
+        let share = MemoryAccount::of_process().buffer_bytes_max() / LOADING_SHARE;
+        Self::with_loading_bytes(driver, share.min(256 << 20) as u32)
+    }
+
+    fn with_loading_bytes(driver: Driver, loading_bytes_max: u32) -> Self {
+        let loading = Arc::new(Semaphore::new(loading_bytes_max as usize));
+        Self { driver, idle: Arc::new(Semaphore::new(IO_THREADS)), loading, loading_bytes_max }
+    }
+
+    /// Runs reads concurrently. Each comes with the bytes to reserve for it, and one that needs more than there are runs alone.
+    async fn run<T: Send + 'static>(&self, reads: Vec<(u64, impl FnOnce() -> T + Send + 'static)>) -> Vec<T> {
+        let mut running = JoinSet::new();
+        for (bytes, read) in reads {
+            let mut reserved = None;
+            // Small reads do not queue behind large ones.
+            if bytes > 0 {
+                let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(self.loading_bytes_max);
+                reserved = Arc::clone(&self.loading).acquire_many_owned(bytes).await.ok();
+            }
+            let Ok(thread) = Arc::clone(&self.idle).acquire_owned().await else { break };
+            running.spawn_blocking(move || {
+                let _permits = (reserved, thread);
+                read()
+            });
+        }
+        let mut results = Vec::with_capacity(running.len());
+        while let Some(result) = running.join_next().await {
+            results.extend(result.ok());
+        }
+        results
+    }
+}
+
+/// The read of one key on an I/O thread.
+struct DiskRead {
+    store: Store,
+    slot: Slot,
+    ns: Namespace,
+    kind: Kind,
+    key: Key,
+    access: Access,
+}
+
+impl DiskRead {
+    fn stored_key(&self) -> StoredKey<'_> {
+        StoredKey { slot: self.slot, ns: &self.ns, kind: self.kind, key: self.key.as_bytes() }
+    }
+
+    /// Returns the bytes that it has loaded.
+    fn load(self) -> usize {
+        match self.store.lookup(self.stored_key(), self.access, true) {
+            Ok(Lookup::Hit(record)) => record.bytes(),
+            _ => 0,
+        }
+    }
+
+    /// The same, but a large record is only measured, and returned with its size.
+    fn load_if_small(self) -> Result<usize, (u64, Self)> {
+        let bytes = self.store.bytes_to_load(self.stored_key());
+        if bytes > UNRESERVED_BYTES { Err((bytes, self)) } else { Ok(self.load()) }
     }
 }
 
@@ -238,18 +304,16 @@ impl Store {
         let mut bytes = 0;
         for wave in keys.chunks(IO_THREADS) {
             let on_disk = wave.iter().filter(|(slot, key)| self.is_on_disk(StoredKey { slot: *slot, ns, kind, key: key.as_bytes() }));
-            let reads = Vec::from_iter(on_disk.map(|(slot, key)| {
-                let store = self.clone();
-                let slot = *slot;
-                let ns = ns.clone();
-                let key = Key::clone(key);
-                move || match store.lookup(StoredKey { slot, ns: &ns, kind, key: key.as_bytes() }, access, true) {
-                    Ok(Lookup::Hit(record)) => record.bytes(),
-                    _ => 0,
-                }
+            let reads = Vec::from_iter(on_disk.map(|(slot, key)| DiskRead {
+                store: self.clone(),
+                slot: *slot,
+                ns: ns.clone(),
+                kind,
+                key: Key::clone(key),
+                access,
             }));
             if !reads.is_empty() {
-                bytes += Box::pin(self.run_reads(reads)).await;
+                bytes += Box::pin(self.load_wave(reads)).await;
             }
             covered += wave.len();
             if bytes >= bytes_max {
@@ -259,26 +323,64 @@ impl Store {
         covered
     }
 
-    /// Runs reads concurrently, and returns the sum of their results.
-    async fn run_reads(&self, reads: Vec<impl FnOnce() -> usize + Send + 'static>) -> usize {
-        let IoThreads { driver, idle } = &self.shared.io_threads;
+    /// Returns the bytes that it has loaded.
+    async fn load_wave(&self, reads: Vec<DiskRead>) -> usize {
         self.shared.meters.disk_reads.increment(reads.len() as u64);
-        if *driver != Driver::Thread {
-            tokio::time::sleep(self.shared.medium.read_latency()).await;
-            return reads.into_iter().map(|read| read()).sum();
-        }
-        let mut running = JoinSet::new();
-        for read in reads {
-            let Ok(permit) = Arc::clone(idle).acquire_owned().await else { break };
-            running.spawn_blocking(move || {
-                let _permit = permit;
-                read()
-            });
-        }
         let mut bytes = 0;
-        while let Some(read) = running.join_next().await {
-            bytes += read.unwrap_or(0);
+        let mut large = Vec::new();
+        for result in self.run_reads(Vec::from_iter(reads.into_iter().map(|read| (0, || read.load_if_small())))).await {
+            match result {
+                Ok(loaded) => bytes += loaded,
+                Err((size, read)) => large.push((size, || read.load())),
+            }
+        }
+        if !large.is_empty() {
+            bytes += self.run_reads(large).await.into_iter().sum::<usize>();
         }
         bytes
+    }
+
+    async fn run_reads<T: Send + 'static>(&self, reads: Vec<(u64, impl FnOnce() -> T + Send + 'static)>) -> Vec<T> {
+        if self.shared.io_threads.driver == Driver::Thread {
+            return self.shared.io_threads.run(reads).await;
+        }
+        tokio::time::sleep(self.shared.medium.read_latency()).await;
+        reads.into_iter().map(|(_, read)| read()).collect()
+    }
+
+    /// The size of what a lookup would bring into memory. It reads at most the record's head.
+    fn bytes_to_load(&self, key: StoredKey<'_>) -> u64 {
+        if let Some(bytes) = self.shared.cache.flushed_bytes(key.slot, key.name()) {
+            return bytes;
+        }
+        let size = |_: RowView<'_>, stored: &StoredRecord<'_>| Ok(Ok(if stored.index().is_some() { 0 } else { stored.value_bytes() }));
+        self.find_in_tables(key.slot, (key.ns, key.kind, key.key), size).ok().flatten().unwrap_or(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn large_reads_stay_within_their_memory_and_an_oversized_one_runs_alone() {
+        let threads = IoThreads::with_loading_bytes(Driver::Thread, 1000);
+        let in_flight = Arc::new(AtomicU64::new(0));
+        let reads = [400, 400, 400, 5000, 400, 400, 400].map(|bytes| {
+            let in_flight = Arc::clone(&in_flight);
+            let read = move || {
+                let total = in_flight.fetch_add(bytes, Ordering::SeqCst) + bytes;
+                std::thread::sleep(Duration::from_millis(20));
+                in_flight.fetch_sub(bytes, Ordering::SeqCst);
+                total
+            };
+            (bytes, read)
+        });
+        let totals = threads.run(Vec::from(reads)).await;
+        assert_eq!(totals.len(), 7);
+        assert!(totals.iter().all(|total| [400, 800, 5000].contains(total)), "{totals:?}");
     }
 }

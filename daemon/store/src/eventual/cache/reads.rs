@@ -154,6 +154,12 @@ impl Cache {
         }
     }
 
+    /// The size of a key's record in a file, or `None` if it has no entry.
+    pub(crate) fn flushed_bytes(&self, slot: Slot, name: BorrowedName<'_>) -> Option<u64> {
+        let entries = self.lock_if_used(slot)?;
+        Some(entries.flushed_at(entries.intact(name)?).map_or(0, |flushed| flushed.location.length.into()))
+    }
+
     /// Whether reading a key would probably wait for the disk, or `None` if it has no entry.
     pub(crate) fn is_on_disk(&self, slot: Slot, name: BorrowedName<'_>) -> Option<bool> {
         let entries = self.lock_if_used(slot)?;
