@@ -286,7 +286,7 @@ def replicate(daemon):
 
 
 def forward(daemon):
-    """A larger neighbour forwards 200 MB of writes at once, while a script has their key. This daemon is the home of about half the keys."""
+    """A larger neighbour forwards 200 MB of writes at once, while a script has their key. This daemon is the home of half the keys."""
     slow_script = "for _ = 1, 4e7 do end return redis.call('strlen', KEYS[1])"
     neighbour = Daemon(daemon.directory / "neighbour", None, {}, seed=daemon)
     try:
