@@ -129,10 +129,35 @@ impl CollectionViews {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use isochrone_ident::Version;
-    use isochrone_replica::CollectionKind;
+    use isochrone_ident::{Hlc, Version, WallMicros};
+    use isochrone_replica::{CollectionKind, Edit, EditStamp};
 
     use super::*;
+
+    #[test]
+    fn a_view_that_is_brought_up_to_date_has_the_fields_in_their_order_of_insertion() {
+        let mut now = WallMicros(1_000_000);
+        let mut edited = |record: Option<Record>, edits: Vec<Edit>| {
+            edits.into_iter().fold(record, |record, edit| {
+                now = now.plus_millis(1);
+                let version = Version { hlc: Hlc::at(now), ..Version::default() };
+                Some(Record::edited(record, edit, &EditStamp { version, now, stable: Hlc::ZERO, settled: Hlc::ZERO }))
+            })
+        };
+        let field = |number: u32| Bytes::from(number.to_string());
+        let set = |number| Edit::Set(CollectionKind::Hash, field(number), Bytes::from_static(b"value"));
+        let ns = Namespace::new("cache").expect("a name");
+        let key = Key::new("hash").expect("a key");
+        let views = CollectionViews::new(1 << 20);
+        let earlier = edited(None, Vec::from_iter((0..30).map(set)));
+        views.keep(&ns, &key, earlier.clone(), earlier.as_ref().and_then(entry_of));
+
+        let later = edited(earlier, Vec::from_iter((30..50).map(set).chain([Edit::Remove(field(3)), set(3), set(7)])));
+        let entry = views.take(&ns, &key, &later.expect("a record")).expect("it exists");
+        let Value::Hash(hash) = entry.value else { panic!("not a hash") };
+        let expected = (0..50).filter(|number| *number != 3).chain([3]).map(field);
+        assert_eq!(Vec::from_iter(hash.iter().map(|(name, _)| name.clone())), Vec::from_iter(expected));
+    }
 
     #[test]
     fn any_views_that_fit_the_budget_are_kept_and_the_least_recently_used_is_evicted() {

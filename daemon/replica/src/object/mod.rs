@@ -323,12 +323,32 @@ impl RedisObject {
 
     /// Reports each element whose value may differ from that in `earlier`, with its new value or `None` if it was removed. If the two
     /// objects share their history in memory, the cost depends only on the number of changes.
+    ///
+    /// New fields of a hash come in the order of insertion. One that was removed and inserted again is reported as both.
     pub fn differences_from(&self, earlier: &Self, kind: CollectionKind, report: &mut dyn FnMut(&Bytes, Option<Bytes>)) {
+        let mut inserted = Vec::new();
         self.elements.for_each_different(&earlier.elements, &mut |item| {
-            if item.kind == kind {
-                report(&item.name, item.element.value());
+            if item.kind != kind {
+                return;
             }
+            let value = item.element.value();
+            if kind != CollectionKind::Hash || value.is_none() {
+                return report(&item.name, value);
+            }
+            let position = item.element.position();
+            let earlier_position = earlier.elements.get(kind, &item.name).and_then(Element::position);
+            if position == earlier_position {
+                return report(&item.name, value);
+            }
+            if earlier_position.is_some() {
+                report(&item.name, None);
+            }
+            inserted.push((position, item.name.clone(), value));
         });
+        inserted.sort_unstable();
+        for (_, name, value) in inserted {
+            report(&name, value);
+        }
         earlier.elements.for_each_different(&self.elements, &mut |item| {
             if item.kind == kind && self.elements.get(kind, &item.name).is_none() {
                 report(&item.name, None);
