@@ -167,9 +167,9 @@ impl DiskRead {
     }
 
     /// The same, but a large record is only measured, and returned with its size.
-    fn load_if_small(self) -> Result<usize, (u64, Self)> {
+    fn load_if_small(self) -> Result<usize, (u64, Box<Self>)> {
         let bytes = self.store.bytes_to_load(self.stored_key());
-        if bytes > UNRESERVED_BYTES { Err((bytes, self)) } else { Ok(self.load()) }
+        if bytes > UNRESERVED_BYTES { Err((bytes, Box::new(self))) } else { Ok(self.load()) }
     }
 }
 
