@@ -26,17 +26,19 @@ def used_bytes(daemon):
 
 def test_clients_that_do_not_read_stay_within_the_budget_and_give_way(small):
     client = small.client(DATA)
-    client.set("large", bytes(2 * MIB))
+    # A reply must exceed what the kernel buffers for a socket. With smaller ones, the clients pause at half of the budget.
+    client.set("large", bytes(6 * MIB))
     with contextlib.ExitStack() as stack:
         for _ in range(24):
             stack.enter_context(connect(small.port, DATA)).tcp.sendall(encode("INCR", "count") + encode("GET", "large") * 100)
+        eventually(lambda: used_bytes(small) > BUDGET * 5 / 8, True)
         peak = 0
         for _ in range(20):
             time.sleep(0.05)
             peak = max(peak, used_bytes(small))
-        assert BUDGET / 2 < peak < BUDGET + 8 * MIB
+        assert BUDGET * 5 / 8 < peak < BUDGET + 8 * MIB
         assert client.set("small", 1)
-        assert len(client.get("large")) == 2 * MIB
+        assert len(client.get("large")) == 6 * MIB
     eventually(lambda: used_bytes(small) < MIB, True)
 
 
