@@ -21,7 +21,7 @@ const fn section(name: &'static str, rounds: u32, options: &'static str, short_o
     Section { name, rounds, options, short_options }
 }
 
-/// Together they have to fit in about 25 minutes on two cores.
+/// Together they take about 30 minutes on two cores.
 pub(super) const SECTIONS: [Section; 20] = [
     section("proxy", 5, "proxy --only hit,private,miss,full-miss --seconds 1", ""),
     // Each round opens its connections again. In a short one, that would dominate nginx's figures.
