@@ -81,7 +81,7 @@
 //! - **Q21** A namespace may have replica sets of its own ([`SlotTables`]). The rules apply to each table separately, but the tables of a
 //!   slot share its phase, and at each acceptor its floor and promise. Only keys of the default table are granted.
 //!
-//! Q17 (reads from local copies) needs nothing from this crate.
+//! Q17 (reads from local copies) needs nothing from this crate. Q23 to Q27 (read leases) are in the module `read_lease`.
 //!
 //! To measure the protocol's CPU cost on one core, without network or disk, run `cargo run --release -p isochrone-quorum --example writes`.
 //!
@@ -117,6 +117,7 @@ mod message;
 mod mover;
 mod mutation;
 mod proposer;
+mod read_lease;
 mod registers;
 mod route;
 mod saga;
@@ -157,3 +158,12 @@ pub use transaction::{
     TransactionAction, TransactionAnswer, TransactionFailure, TransactionId, TransactionOptions, TransactionRecord, TransactionRequest,
     clear, is_outdated, retire, settled_max, snapshot, transact, transactions_namespace, view,
 };
+
+/// What only the other crates of the daemon use. It may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::read_lease::{
+        HolderClock, HolderOptions, LEASED_VALUE_BYTES_MAX, LeaseEffects, LeaseHolder, LeaseId, LeaseLimits, LeaseRequest, LeaseResponse,
+        LeasedValue, RENEW_MICROS, TERM_MICROS, TermExtension, TermId, UnparkedRequest,
+    };
+}

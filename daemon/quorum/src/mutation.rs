@@ -98,6 +98,28 @@ pub enum Mutation {
     StepApart,
     /// T5b: each retry of a step uses a different request id.
     ForgetSteps,
+    /// Q23: an acceptor changes a leased key.
+    IgnoreLeases,
+    /// Q23: a record is leased before it is synced.
+    LeaseUnsynced,
+    /// Q23: a key is leased while it has a write intent.
+    LeaseUnderIntent,
+    /// Q24: a quorum makes a lease valid even if its ballots differ.
+    LeaseWithoutAgreement,
+    /// Q24: a holder counts an acceptor to which it has released the lease.
+    CountReleasedVote,
+    /// Q24: a late release frees a later lease.
+    ReleaseAnyLease,
+    /// Q25: a holder counts a term from the response's arrival.
+    TermSinceResponse,
+    /// Q25: a term that starts after an expired one has the same id.
+    ReviveTerm,
+    /// Q25: a holder's clock stops while it is suspended.
+    IgnoreSuspend,
+    /// Q26: a restarted acceptor accepts writes at once.
+    NoQuarantine,
+    /// Q27: a slot is sealed regardless of its leases.
+    SealPastLeases,
 }
 
 impl Mutation {

@@ -6,6 +6,7 @@
 //!                                      └────> responses that depend on no unsynced row, immediately
 //! ```
 
+mod leases;
 mod requests;
 mod rows;
 mod slots;
@@ -18,6 +19,7 @@ use isochrone_ident::Slot;
 use rows::{PageBounds, StagedRows};
 pub use rows::{Row, SlotState, View, WriteSequence};
 
+use crate::read_lease::LeaseTable;
 use crate::{AcceptorResponse, Answer, Configuration, Member, Mutation, Nack, Phase, Request, SlotTables, TableHash, Why};
 
 /// Limits of an acceptor.
@@ -69,6 +71,8 @@ pub struct Acceptor<T> {
     held_count: usize,
     /// The tables of the adopted phase, for the slots that have several. They only save reads at the next phase.
     adopted: BTreeMap<Slot, Arc<SlotTables>>,
+    /// `None` unless some namespace has read leases.
+    leases: Option<Box<LeaseTable<T>>>,
 }
 
 /// The decision on a request: rows to write, and the response to send once they are durable.
@@ -101,6 +105,7 @@ impl<T> Acceptor<T> {
             held: BTreeMap::new(),
             held_count: 0,
             adopted: BTreeMap::new(),
+            leases: None,
         }
     }
 
@@ -121,6 +126,13 @@ impl<T> Acceptor<T> {
         let (mut rows, state) = self.adopt_rows(view, mine, known);
         let adopted = self.write(&rows, false);
         let decision = self.decide(view, known, state, &request);
+        if self.leases.is_some()
+            && let Some(blocker) = self.lease_blocker(view, &request, &decision)
+            && let Some(table) = &mut self.leases
+        {
+            table.park(blocker, to, request);
+            return Effects { place: adopted, rows, answers: Vec::new(), unlearned: None };
+        }
         let own = self.write(&decision.rows, decision.is_volatile);
         let seen = if decision.is_volatile { None } else { self.staged.unsynced(slot, request.ask.key()) };
         if !decision.is_volatile {

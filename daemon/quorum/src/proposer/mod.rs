@@ -214,6 +214,7 @@ pub struct Proposer {
     slots: LookupMap<Slot, KnownSlot>,
     /// The unit of back-off for each namespace with a table of its own, in microseconds.
     own_round_trips: BTreeMap<Namespace, u64>,
+    leased_namespaces: Vec<Namespace>,
     warm: WarmKeys,
     grants: SlotGrants,
     writing: LookupMap<KeyName, RoundId>,
@@ -235,6 +236,7 @@ impl Proposer {
             seen: 0,
             slots: LookupMap::default(),
             own_round_trips: BTreeMap::new(),
+            leased_namespaces: Vec::new(),
             warm: WarmKeys::new(options.warm_keys, options.warm_bytes, hasher.clone()),
             grants: SlotGrants::default(),
             writing: LookupMap::with_hasher(hasher.clone()),
@@ -282,6 +284,12 @@ impl Proposer {
     /// The same for the namespaces that have a table of their own.
     pub fn set_own_round_trips(&mut self, micros: BTreeMap<Namespace, u64>) {
         self.own_round_trips = micros;
+    }
+
+    /// Sets the namespaces with read leases. Their accepts may be parked for a term (Q23), so they time out later.
+    #[doc(hidden)]
+    pub fn set_leased_namespaces(&mut self, namespaces: Vec<Namespace>) {
+        self.leased_namespaces = namespaces;
     }
 
     /// Sets the timeout of later steps. Call it when link latencies change.

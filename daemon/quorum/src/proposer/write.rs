@@ -8,6 +8,7 @@ use super::memory::WarmPromise;
 use super::round::{AcceptorViews, OperationResult, PendingOperation, ProposerRound, RoundKind, RoundStage, read_outcome};
 use super::{AcceptSent, Began, FailureReason, OperationStats, Outcome, Output, ProposalKind, Proposer, Timer};
 use crate::change::{DecisionContext, decide, empty_register};
+use crate::read_lease::TERM_MICROS;
 use crate::{
     Accepted, AcceptorRequest, AcceptorResponse, Ballot, Configuration, Envelope, KeyName, Member, Mutation, Nack, Refusal, Revision, Tag,
     Verdict, Votes,
@@ -343,7 +344,10 @@ impl Proposer {
     }
 
     pub(super) fn set_step_timer(&self, round: &ProposerRound, out: &mut Vec<Output>) {
-        let micros = self.options.step_micros.saturating_add(self.transfer_micros(round));
+        let mut micros = self.options.step_micros.saturating_add(self.transfer_micros(round));
+        if self.leased_namespaces.contains(&round.key.namespace) && matches!(round.stage, RoundStage::Accepting { .. }) {
+            micros = micros.saturating_add(TERM_MICROS);
+        }
         out.push(Output::After { micros, timer: Timer::Step(round.tag()) });
     }
 

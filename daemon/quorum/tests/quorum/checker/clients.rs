@@ -62,6 +62,10 @@ impl Clients {
         Self { clients, keys, operations: operations.min(14), pause, next_value: 0, next_token: 0, is_healed: false }
     }
 
+    pub(crate) fn limit_operations(&mut self, each: usize) {
+        self.operations = each;
+    }
+
     pub(crate) fn count(&self) -> usize {
         self.clients.len()
     }

@@ -14,6 +14,7 @@ use isochrone_quorum::{
 
 use crate::checker::clients::Clients;
 use crate::checker::history::History;
+use crate::checker::leases::{LeaseEvent, Leases};
 use crate::checker::node::{Node, Reply, acceptor_of, member_of, proposer_of};
 use crate::support::Disk;
 
@@ -81,6 +82,7 @@ pub(crate) enum Event {
     Collect,
     AcquireSlot,
     Heal,
+    Lease(LeaseEvent),
 }
 
 /// Statistics of a run, so that a test can check that it exercised something.
@@ -90,6 +92,7 @@ pub(crate) struct Report {
     pub(crate) moves: usize,
     pub(crate) forgotten: usize,
     pub(crate) grants: usize,
+    pub(crate) leased_reads: usize,
 }
 
 impl Report {
@@ -98,6 +101,7 @@ impl Report {
         self.moves += other.moves;
         self.forgotten += other.forgotten;
         self.grants += other.grants;
+        self.leased_reads += other.leased_reads;
     }
 }
 
@@ -110,7 +114,7 @@ pub(crate) struct World {
     pub(crate) council: Arc<Configuration>,
     faults: Faults,
     is_healed: bool,
-    mutation: Option<Mutation>,
+    pub(crate) mutation: Option<Mutation>,
     options: ProposerOptions,
     pub(crate) clients: Clients,
     pub(crate) history: History,
@@ -125,6 +129,7 @@ pub(crate) struct World {
     drivers: u64,
     /// The phase in which each daemon's mover started. The council completes only that phase.
     driven: [Phase; NODES],
+    pub(crate) leases: Leases,
 }
 
 pub(crate) fn slot() -> Slot {
@@ -197,6 +202,7 @@ impl World {
             report: Report::default(),
             drivers: 0,
             driven: [Phase::default(); NODES],
+            leases: Leases::default(),
         };
         world.plan();
         world
@@ -225,7 +231,7 @@ impl World {
         self.at(HEAL, Event::Heal);
     }
 
-    fn at_random_time(&mut self, event: Event) {
+    pub(crate) fn at_random_time(&mut self, event: Event) {
         let at = self.rng.below(HEAL);
         self.at(at, event);
     }
@@ -247,6 +253,7 @@ impl World {
                 return Err(failure);
             }
         }
+        self.record_leased_reads();
         self.history.check()?;
         self.report.operations = self.history.len();
         if self.mutation.is_none() && !self.clients.are_finished() {
@@ -304,6 +311,7 @@ impl World {
                 }
             }
             Event::Heal => self.heal(),
+            Event::Lease(event) => self.lease_event(event),
             _ => {}
         }
     }
@@ -313,7 +321,7 @@ impl World {
     }
 
     /// Sends a message, which the network may lose, duplicate or delay.
-    fn transmit(&mut self, make: impl Fn() -> Event) {
+    pub(crate) fn transmit(&mut self, make: impl Fn() -> Event) {
         let faults = if self.is_healed { &HEALED } else { &self.faults };
         let (loss, duplicate, late, delay) = (faults.loss, faults.duplicate, faults.late, faults.delay);
         let copies = if self.rng.chance(loss) { 0 } else { 1 + u64::from(self.rng.chance(duplicate)) };
@@ -324,7 +332,7 @@ impl World {
         }
     }
 
-    fn request(&mut self, to: Member, reply: Reply, request: Request) {
+    pub(crate) fn request(&mut self, to: Member, reply: Reply, request: Request) {
         let index = (to.node.0 - 1) as usize;
         let node = &mut self.nodes[index];
         // The mesh identifies a daemon by its certificate, and drops messages addressed to a store that the daemon has lost.
@@ -334,6 +342,7 @@ impl World {
         let known = Arc::clone(&node.known);
         let effects = node.acceptor.take(&node.disk, Some(&known), reply, request);
         self.effects(index, effects);
+        self.poll_acceptor_leases(index);
     }
 
     fn effects(&mut self, index: usize, effects: Effects<Reply>) {
@@ -502,6 +511,7 @@ impl World {
         let node = &mut self.nodes[index];
         node.restart(options, seed);
         let known = Arc::clone(&node.known);
+        self.restart_leases(index);
         let now = self.wall(index);
         let out = self.nodes[index].proposer.configure(now, known);
         self.outputs(index, out);

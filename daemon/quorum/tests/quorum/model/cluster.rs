@@ -12,12 +12,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use isochrone_ident::{Incarnation, Key, Namespace, NodeId, Slot, StoreId, WallMicros};
 use isochrone_quorum::{
-    Acceptor, AcceptorOptions, Act, Answer, Change, Configuration, Content, Expect, KeyName, Member, MoveOutput, Mover, MoverOptions,
-    Mutation, OperationId, Outcome, Output, Proposal, ProposalKind, Proposer, ProposerId, ProposerOptions, Request, RequestId, TableHash,
-    Tag, Timer, Value,
+    Acceptor, AcceptorOptions, Act, Answer, Change, Configuration, Content, Effects, Expect, KeyName, Member, MoveOutput, Mover,
+    MoverOptions, Mutation, OperationId, Outcome, Output, Proposal, ProposalKind, Proposer, ProposerId, ProposerOptions, Request,
+    RequestId, TableHash, Tag, Timer, Value,
 };
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester, SequentialSpec};
 
+use super::leases::{Holder, LeaseAction, LeaseBounds, LeaseMessage};
 use crate::support::Disk;
 
 const NOW: WallMicros = WallMicros(1_000_000);
@@ -64,14 +65,14 @@ pub(crate) struct Hashed<T> {
 }
 
 impl<T: Debug> Hashed<T> {
-    fn new(value: T) -> Arc<Self> {
+    pub(super) fn new(value: T) -> Arc<Self> {
         let digest = digest(&value);
         Arc::new(Self { value, digest })
     }
 }
 
 /// Hashes a value's `Debug` output, which covers its whole state.
-fn digest(of: &impl Debug) -> u64 {
+pub(super) fn digest(of: &impl Debug) -> u64 {
     struct Text(DefaultHasher);
     impl fmt::Write for Text {
         fn write_str(&mut self, text: &str) -> fmt::Result {
@@ -87,9 +88,20 @@ fn digest(of: &impl Debug) -> u64 {
 /// An acceptor with a disk that syncs immediately. Crashes are tested in `checker`.
 #[derive(Debug, Clone)]
 pub(crate) struct Replica {
-    disk: Disk,
-    acceptor: Acceptor<()>,
-    known: Arc<Configuration>,
+    pub(super) disk: Disk,
+    pub(super) acceptor: Acceptor<Recipient>,
+    pub(super) known: Arc<Configuration>,
+    /// How often it has started with leases.
+    pub(super) runs: u64,
+}
+
+impl Replica {
+    /// Writes and syncs the rows. Returns the response, unless the request is parked.
+    pub(super) fn sync(&mut self, effects: Effects<Recipient>) -> Option<Answer> {
+        effects.rows.into_iter().for_each(|row| self.disk.apply(row));
+        let synced = effects.place.map(|place| self.acceptor.synced(place)).unwrap_or_default();
+        effects.answers.into_iter().chain(synced).map(|(_, answer)| answer).next()
+    }
 }
 
 /// A client, and the proposer of its daemon.
@@ -112,7 +124,14 @@ pub(crate) struct Driver {
     proposer: Proposer,
 }
 
-/// The recipient of an acceptor's response.
+/// The recipient of an acceptor's message.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Recipient {
+    Requester(Requester),
+    Holder,
+}
+
+/// The sender of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Requester {
     Client(usize),
@@ -131,13 +150,15 @@ pub(crate) struct Message {
 
 #[derive(Debug, Clone)]
 pub(crate) struct State {
-    replicas: Vec<Arc<Hashed<Replica>>>,
+    pub(super) replicas: Vec<Arc<Hashed<Replica>>>,
     clients: Vec<Arc<Hashed<Client>>>,
     driver: Option<Arc<Hashed<Driver>>>,
-    council: Arc<Configuration>,
+    pub(super) holder: Option<Arc<Hashed<Holder>>>,
+    pub(super) council: Arc<Configuration>,
     /// Requests in flight, by hash. Each may arrive at any time, or never.
     network: BTreeMap<u64, Arc<Message>>,
-    history: LinearizabilityTester<usize, Register>,
+    pub(super) lease_network: BTreeMap<u64, Arc<LeaseMessage>>,
+    pub(super) history: LinearizabilityTester<usize, Register>,
 }
 
 impl Hash for State {
@@ -145,8 +166,9 @@ impl Hash for State {
         self.replicas.iter().for_each(|part| part.digest.hash(to));
         self.clients.iter().for_each(|part| part.digest.hash(to));
         self.driver.as_ref().map(|part| part.digest).hash(to);
+        self.holder.as_ref().map(|part| part.digest).hash(to);
         self.council.phase.hash(to);
-        self.network.keys().for_each(|message| message.hash(to));
+        self.network.keys().chain(self.lease_network.keys()).for_each(|message| message.hash(to));
         self.history.hash(to);
     }
 }
@@ -176,6 +198,7 @@ pub(crate) enum Action {
     Timeout(usize),
     /// The council orders the move, and a mover starts.
     Move,
+    Lease(LeaseAction),
 }
 
 /// The model's parameters: client scripts, replica sets and an optional planted bug.
@@ -191,6 +214,8 @@ pub(crate) struct Cluster {
     /// The replica set, and the one that it moves to.
     pub(crate) first: Vec<usize>,
     pub(crate) then: Option<Vec<usize>>,
+    /// With these, a daemon holds a read lease of the key.
+    pub(crate) leases: Option<LeaseBounds>,
     pub(crate) mutation: Option<Mutation>,
 }
 
@@ -198,11 +223,11 @@ fn slot() -> Slot {
     Slot::of_hash(77)
 }
 
-fn key() -> KeyName {
+pub(super) fn key() -> KeyName {
     KeyName { namespace: Namespace::new("strong").expect("a name"), key: Key::new(Bytes::from_static(b"k")).expect("a key") }
 }
 
-fn member(index: usize) -> Member {
+pub(super) fn member(index: usize) -> Member {
     Member { node: NodeId(index as u128 + 1), store: StoreId(index as u128 + 1) }
 }
 
@@ -213,7 +238,7 @@ impl Cluster {
         let replicas = self.first.iter().chain(self.then.iter().flatten()).max().map_or(0, |last| last + 1);
         let replica = |index| {
             let acceptor = Acceptor::new(member(index), AcceptorOptions { mutation: self.mutation, ..AcceptorOptions::default() });
-            Hashed::new(Replica { disk: Disk::default(), acceptor, known: Arc::clone(&first) })
+            Hashed::new(Replica { disk: Disk::default(), acceptor, known: Arc::clone(&first), runs: 0 })
         };
         let client = |index| {
             let proposer = self.proposer(index, &first);
@@ -223,7 +248,9 @@ impl Cluster {
             replicas: (0..replicas).map(replica).collect(),
             clients: (0..self.scripts.len()).map(client).collect(),
             driver: None,
+            holder: None,
             council: first,
+            lease_network: BTreeMap::new(),
             network: BTreeMap::new(),
             history: LinearizabilityTester::new(Register::default()),
         };
@@ -238,6 +265,9 @@ impl Cluster {
             while let Some(message) = step.state.network.iter().find_map(near) {
                 let _ = step.deliver(message, true);
             }
+        }
+        if let Some(bounds) = self.leases {
+            step.start_leases(bounds);
         }
         step.state
     }
@@ -281,6 +311,7 @@ impl Cluster {
         if self.then.is_some() && state.driver.is_none() {
             actions.push(Action::Move);
         }
+        actions.extend(state.lease_actions().into_iter().map(Action::Lease));
     }
 
     /// Returns the state after `action`.
@@ -293,6 +324,7 @@ impl Cluster {
             Action::LoseResponse(message) => next.deliver(message, false)?,
             Action::LoseRequest(message) => drop(next.state.network.remove(&message)?),
             Action::Move => next.begin_move(),
+            Action::Lease(ref action) => next.lease_action(action)?,
         }
         Some(next.state)
     }
@@ -307,7 +339,7 @@ impl Cluster {
 
 impl State {
     pub(crate) fn is_linearizable(&self) -> bool {
-        self.history.is_consistent()
+        self.history.is_consistent() && self.is_leased_read_linearizable()
     }
 
     /// A move's messages arrive in one fixed order or not at all. Only their interleaving with client steps matters.
@@ -326,9 +358,9 @@ impl State {
 }
 
 /// A state that is being changed.
-struct Step<'a> {
-    cluster: &'a Cluster,
-    state: State,
+pub(super) struct Step<'a> {
+    pub(super) cluster: &'a Cluster,
+    pub(super) state: State,
 }
 
 impl Step<'_> {
@@ -353,7 +385,7 @@ impl Step<'_> {
 
     fn deliver(&mut self, message: u64, is_answered: bool) -> Option<()> {
         let message = self.state.network.remove(&message)?;
-        let answer = self.request(message.to, message.request.clone())?;
+        let Some(answer) = self.request(&message) else { return Some(()) };
         match message.asker {
             _ if !is_answered => {}
             Requester::Mover => self.mover(|driver| driver.mover.answer(answer)),
@@ -367,22 +399,22 @@ impl Step<'_> {
         Some(())
     }
 
-    /// Returns an acceptor's response. If the request is from a later phase, the acceptor first gets that configuration from the council
-    /// (Q4).
-    fn request(&mut self, to: usize, request: Request) -> Option<Answer> {
-        let mut replica = self.state.replicas[to].value.clone();
-        let mut effects = replica.acceptor.take(&replica.disk, Some(&replica.known), (), request);
-        if let Some(((), request)) = effects.unlearned.take() {
+    /// Returns an acceptor's response, unless it parks the request. If the request is from a later phase, the acceptor first gets that
+    /// configuration from the council (Q4).
+    fn request(&mut self, message: &Message) -> Option<Answer> {
+        let mut replica = self.state.replicas[message.to].value.clone();
+        let recipient = Recipient::Requester(message.asker);
+        let mut effects = replica.acceptor.take(&replica.disk, Some(&replica.known), recipient, message.request.clone());
+        if let Some((recipient, request)) = effects.unlearned.take() {
             replica.known = Arc::clone(&self.state.council);
-            effects = replica.acceptor.take(&replica.disk, Some(&replica.known), (), request);
+            effects = replica.acceptor.take(&replica.disk, Some(&replica.known), recipient, request);
         }
-        effects.rows.into_iter().for_each(|row| replica.disk.apply(row));
-        let synced = effects.place.map(|place| replica.acceptor.synced(place)).unwrap_or_default();
-        self.state.replicas[to] = Hashed::new(replica);
-        effects.answers.into_iter().chain(synced).map(|((), answer)| answer).next()
+        let answer = replica.sync(effects);
+        self.poll_acceptor(message.to, replica, self.true_micros());
+        answer
     }
 
-    fn send(&mut self, to: Member, asker: Requester, request: Request) {
+    pub(super) fn send(&mut self, to: Member, asker: Requester, request: Request) {
         let message = Message { to: (to.node.0 - 1) as usize, asker, request };
         self.state.network.insert(digest(&message), Arc::new(message));
     }

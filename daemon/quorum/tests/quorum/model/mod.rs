@@ -1,12 +1,12 @@
-//! Model checks of the real acceptor, proposer and mover (Q5 to Q9, Q14). They explore every interleaving of messages, timeouts and a move
-//! for a few clients, and test each history for linearizability.
+//! Model checks of the real acceptor, proposer and mover (Q5 to Q9, Q14), and of read leases (Q23 to Q27). They explore every
+//! interleaving of messages, timeouts and a move for a few clients, and test each history for linearizability.
 //!
 //! ```text
 //!   Ask(client)  Deliver(message)  Timeout(client)  Move ──> the next state, if it was not seen before ──> is its history linearizable?
 //! ```
 //!
-//! A message that is never delivered models a lost one. Crashes, duplicate messages and clocks are left to the random simulations in
-//! `checker`.
+//! A message that is never delivered models a lost one. Unsynced rows, duplicate messages and clock drift are left to the random
+//! simulations in `checker`.
 //!
 //! The default bounds finish within a minute. Reads concurrent with a write are explored exhaustively, and writers and moves only to a
 //! fixed depth. To explore those exhaustively too, which takes much more time and memory:
@@ -16,9 +16,11 @@
 //! ```
 
 mod cluster;
+mod leases;
 
 use cluster::{Action, Cluster, Op, State};
 use isochrone_quorum::Mutation;
+use leases::LeaseBounds;
 use stateright::{Checker, Model, Property};
 
 impl Model for Cluster {
@@ -52,7 +54,7 @@ fn is_large() -> bool {
 
 fn cluster(scripts: &[&[Op]]) -> Cluster {
     let scripts = scripts.iter().map(|script| script.to_vec()).collect();
-    Cluster { scripts, completed: 0, timeouts: 0, first: vec![0, 1, 2], then: None, mutation: None }
+    Cluster { scripts, completed: 0, timeouts: 0, first: vec![0, 1, 2], then: None, leases: None, mutation: None }
 }
 
 /// Explores all states, or only those within `steps` steps.
@@ -104,4 +106,63 @@ fn q14_a_write_before_a_move_is_visible_during_and_after_it() {
     let moved = Cluster { completed: 1, then: Some(vec![1, 2, 3]), ..cluster(&[&[Op::Put(1)], &[Op::Get]]) };
     assert_detects(Mutation::NoSweep, moved.clone());
     holds_within(10, "a client reads while the slot moves", moved);
+}
+
+/// A holder beside a client that has written the key, and writes it again in one round.
+fn leased(bounds: LeaseBounds) -> Cluster {
+    Cluster { completed: 1, leases: Some(bounds), ..cluster(&[&[Op::Put(1), Op::Put(2)]]) }
+}
+
+/// The same with one acceptor, which leaves room for more time and more leases.
+fn leased_from_one(bounds: LeaseBounds) -> Cluster {
+    Cluster { first: vec![0], ..leased(bounds) }
+}
+
+#[test]
+fn q23_a_write_waits_for_the_release_of_a_lease() {
+    let held = leased(LeaseBounds { issued: 2, ..LeaseBounds::default() });
+    assert!(held.initial_state().leased_read().is_some());
+    holds("a write revokes a lease", held.clone());
+    assert_detects(Mutation::IgnoreLeases, held);
+}
+
+#[test]
+fn q24_a_lease_that_is_acquired_during_a_write_has_a_chosen_value() {
+    let racing = Cluster { leases: Some(LeaseBounds { reads: 1, ..LeaseBounds::default() }), ..cluster(&[&[Op::Put(1)], &[Op::Get]]) };
+    assert_detects(Mutation::LeaseWithoutAgreement, racing.clone());
+    holds_within(9, "a lease is acquired while a missing key is written and read", racing);
+}
+
+#[test]
+fn q25_terms_expire_at_the_holder_first() {
+    let timed = leased_from_one(LeaseBounds { ticks: 3, polls: 2, ..LeaseBounds::default() });
+    holds("terms are renewed and expire, and leases are acquired again", timed.clone());
+    for bug in [Mutation::TermSinceResponse, Mutation::ReviveTerm] {
+        assert_detects(bug, timed.clone());
+    }
+    let suspended = leased_from_one(LeaseBounds { ticks: 2, polls: 2, is_suspended: true, ..LeaseBounds::default() });
+    holds("the holder is suspended", suspended.clone());
+    assert_detects(Mutation::IgnoreSuspend, suspended);
+}
+
+#[test]
+fn q24_a_late_release_frees_no_later_lease() {
+    let scripts = vec![vec![Op::Put(1), Op::Put(2), Op::Put(3)]];
+    let twice = Cluster { scripts, ..leased_from_one(LeaseBounds { issued: 1, ticks: 2, polls: 1, ..LeaseBounds::default() }) };
+    holds("a key is leased again between two writes", twice.clone());
+    assert_detects(Mutation::ReleaseAnyLease, twice);
+}
+
+#[test]
+fn q26_a_restarted_acceptor_honours_the_leases_that_it_has_lost() {
+    let restarted = leased(LeaseBounds { issued: 2, restarts: 1, ticks: 2, ..LeaseBounds::default() });
+    assert_detects(Mutation::NoQuarantine, restarted.clone());
+    holds_within(9, "an acceptor restarts under a lease", restarted);
+}
+
+#[test]
+fn q27_a_move_ends_the_leases_of_the_old_replicas() {
+    let moved = Cluster { then: Some(vec![1]), ..leased_from_one(LeaseBounds { issued: 1, ..LeaseBounds::default() }) };
+    assert_detects(Mutation::SealPastLeases, moved.clone());
+    holds_within(14, "the slot moves under a lease", moved);
 }
