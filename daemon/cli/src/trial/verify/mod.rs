@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   strong     clients race for one key, a new one every few hundred operations ──> each history is linearizable
+//!              others keep reading a key that is rarely written, as leases need ──> the same
 //!   eventual   sessions write at one daemon and read at another                 ──> they read their writes
 //!              they send each addition to a counter twice; then the load ends   ──> all daemons agree, nothing is lost or doubled
 //! ```
@@ -41,7 +42,8 @@ pub(crate) struct VerifyArgs {
     /// How long the clients run. They stop at the first violation.
     #[arg(long = "for", value_name = "TIME", default_value = "1m", value_parser = run_time)]
     time: Duration,
-    /// The number of clients for strong keys, three per key. The same number of clients use eventual keys.
+    /// The number of clients for strong keys, three per key. The same number of clients use eventual keys. Four more use a strong key
+    /// that is rarely written.
     #[arg(long, default_value_t = 6, value_parser = value_parser!(u8).range(1..=64))]
     clients: u8,
     /// A strong namespace for the test keys.
@@ -70,6 +72,8 @@ struct VerifyReport {
     daemons: Vec<DaemonTally>,
     strong_histories: u64,
     strong_operations: u64,
+    /// The strong reads of a present key that a read lease served.
+    leased_reads: u64,
     session_reads: u64,
     additions: u64,
     converged_keys: u64,
@@ -187,6 +191,9 @@ impl VerifyReport {
         let mut text = table(&["daemon", "answered", "not applied", "unknown"], &Vec::from_iter(self.daemons.iter().map(row)));
         text.extend(self.last_failure.iter().map(|failure| format!("the last failure: {failure}\n")));
         text += &format!("\nlinearizable       {} operations, histories: {}\n", self.strong_operations, self.strong_histories);
+        if self.leased_reads > 0 {
+            text += &format!("under read leases  {} of those operations\n", self.leased_reads);
+        }
         text += &format!("read their writes  {} reads\n", self.session_reads);
         text += &format!("converged          {} keys, after {} additions to the counter\n", self.converged_keys, self.additions);
         for violation in &self.violations {

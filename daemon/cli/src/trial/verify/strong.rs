@@ -1,5 +1,7 @@
 //! The linearizability check. Clients race on one strong key with reads, writes, conditional writes and deletes. Each key's history must be
 //! linearizable.
+//!
+//! A key that changes that often gets no read leases. So further clients keep reading a key that changes about once a second.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -22,6 +24,11 @@ const HISTORY_LENGTH: usize = 300;
 /// proves little and triggers alerts.
 const CLIENTS_PER_KEY_MAX: usize = 3;
 const THINK_TIME_MAX: Duration = Duration::from_secs(2);
+/// The same as [`HISTORY_LENGTH`] for a key that is rarely written. Reads cost the checker little.
+const READ_MOSTLY_HISTORY_LENGTH: usize = 1_500;
+const READ_PAUSE_MAX: Duration = Duration::from_millis(50);
+/// The mean pause between the writes of such a key.
+const WRITE_PAUSE: Duration = Duration::from_secs(1);
 
 /// One strong key that several clients read and write concurrently, and the history of their operations.
 struct ContendedKey<'a> {
@@ -37,31 +44,87 @@ struct ContendedKey<'a> {
 pub(super) async fn check(run: &VerifyRun<'_>) -> Result<(), CommandFailure> {
     let clients = usize::from(run.args.clients);
     let teams = clients.div_ceil(CLIENTS_PER_KEY_MAX);
-    join_all((0..teams).map(|team| contend_for_keys(run, (team..).step_by(teams), (clients + team) / teams))).await.into_iter().collect()
+    let races = join_all((0..teams).map(|team| contend_for_keys(run, (team..).step_by(teams), (clients + team) / teams)));
+    let (races, read_mostly) = tokio::join!(races, use_read_mostly_keys(run));
+    races.into_iter().chain([read_mostly]).collect()
 }
 
 async fn contend_for_keys(run: &VerifyRun<'_>, rounds: impl Iterator<Item = usize>, clients: usize) -> Result<(), CommandFailure> {
     for round in rounds.take_while(|_| run.should_continue()) {
-        let race =
-            ContendedKey { run, name: format!("race-{round}"), last_value: 0.into(), revision: None.into(), history: RefCell::default() };
+        let race = ContendedKey::new(run, format!("race-{round}"));
         let first = run.any_daemon();
         let racing = (0..clients).map(|client| race.client((first + client) % run.daemons.len()));
         join_all(racing).await.into_iter().collect::<Result<(), _>>()?;
-        // Read from every daemon, to check that the last write was not lost.
-        for daemon in 0..run.daemons.len() {
-            race.perform(daemon, Act::Read(None)).await?;
-        }
-        if race.check_history() {
-            run.keys.delete(&run.daemons, &run.args.strong_namespace, std::iter::once(race.name)).await;
-        }
+        race.finish().await?;
     }
     Ok(())
 }
 
-impl ContendedKey<'_> {
+async fn use_read_mostly_keys(run: &VerifyRun<'_>) -> Result<(), CommandFailure> {
+    for round in (0..).take_while(|_| run.should_continue()) {
+        let key = ContendedKey::new(run, format!("flag-{round}"));
+        let first = run.any_daemon();
+        let readers = join_all((0..CLIENTS_PER_KEY_MAX).map(|client| key.reader((first + client) % run.daemons.len())));
+        let (readers, writer) = tokio::join!(readers, key.rare_writer());
+        readers.into_iter().chain([writer]).collect::<Result<(), _>>()?;
+        key.finish().await?;
+    }
+    Ok(())
+}
+
+impl<'a> ContendedKey<'a> {
+    fn new(run: &'a VerifyRun<'a>, name: String) -> Self {
+        Self { run, name, last_value: 0.into(), revision: None.into(), history: RefCell::default() }
+    }
+
+    fn should_continue(&self, history_length: usize) -> bool {
+        self.run.should_continue() && self.history.borrow().len() < history_length
+    }
+
+    fn next_value(&self) -> ValueId {
+        ValueId(self.last_value.replace(self.last_value.get() + 1))
+    }
+
+    /// Checks the history, and deletes the key unless it shows a violation.
+    async fn finish(self) -> Result<(), CommandFailure> {
+        // Read from every daemon, to check that the last write was not lost.
+        for daemon in 0..self.run.daemons.len() {
+            self.perform(daemon, Act::Read(None)).await?;
+        }
+        if self.check_history() {
+            self.run.keys.delete(&self.run.daemons, &self.run.args.strong_namespace, std::iter::once(self.name)).await;
+        }
+        Ok(())
+    }
+
+    async fn reader(&self, daemon: usize) -> Result<(), CommandFailure> {
+        while self.should_continue(READ_MOSTLY_HISTORY_LENGTH) {
+            let began = Instant::now();
+            self.perform(daemon, Act::Read(None)).await?;
+            sleep((2 * began.elapsed()).clamp(READ_PAUSE_MAX, THINK_TIME_MAX).mul_f64(rand::random())).await;
+        }
+        Ok(())
+    }
+
+    async fn rare_writer(&self) -> Result<(), CommandFailure> {
+        while self.should_continue(READ_MOSTLY_HISTORY_LENGTH) {
+            let attempt = match rand::random_range(0..8) {
+                0 => Act::Delete { demand: Demand::Anything, told: false },
+                _ => Act::Put { value: self.next_value(), demand: Demand::Anything, told: None },
+            };
+            self.perform(self.run.any_daemon(), attempt).await?;
+            self.perform(self.run.any_daemon(), Act::Read(None)).await?;
+            let until = Instant::now() + WRITE_PAUSE.mul_f64(rand::random_range(0.5..1.5));
+            while self.run.should_continue() && Instant::now() < until {
+                sleep(READ_PAUSE_MAX).await;
+            }
+        }
+        Ok(())
+    }
+
     async fn client(&self, daemon: usize) -> Result<(), CommandFailure> {
-        while self.run.should_continue() && self.history.borrow().len() < HISTORY_LENGTH {
-            let value = ValueId(self.last_value.replace(self.last_value.get() + 1));
+        while self.should_continue(HISTORY_LENGTH) {
+            let value = self.next_value();
             let put = |demand| Act::Put { value, demand, told: None };
             let attempt = match rand::random_range(0..10) {
                 0..4 => Act::Read(None),
@@ -102,6 +165,8 @@ impl ContendedKey<'_> {
         let asked = now();
         let act = match (attempt, self.run.send(daemon, &self.request(attempt)?).await?) {
             (Act::Read(_), AttemptOutcome::Done { headers, body, .. }) => {
+                let is_leased = headers.get("isochrone-path").is_some_and(|path| path.as_bytes().starts_with(b"way=lease"));
+                lock(&self.run.report).leased_reads += u64::from(is_leased);
                 Act::Read(Some(Seen { value: ValueId(number_in(&body)), revision: self.revision_in(&headers)? }))
             }
             (Act::Read(_), AttemptOutcome::Absent) => Act::Read(None),
