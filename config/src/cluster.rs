@@ -345,11 +345,15 @@ fn build_spec(written: RawCluster) -> ClusterSpec {
         if namespace.write_lease.is_some() {
             spec.level_10_settings.push((namespace.name.clone(), "write_lease"));
         }
-        if namespace.replicate.is_some() || namespace.compress.is_some() || namespace.write_lease.is_some() {
+        if namespace.read_leases.is_some() {
+            spec.level_10_settings.push((namespace.name.clone(), "read_leases"));
+        }
+        if namespace.replicate.is_some() || namespace.compress.is_some() || namespace.write_lease.or(namespace.read_leases).is_some() {
             let replication = NamespaceReplication {
                 sends_only_keys: namespace.replicate.as_deref() == Some("keys"),
                 is_uncompressed: namespace.compress == Some(false),
                 needs_write_lease: namespace.write_lease == Some(true),
+                has_read_leases: namespace.read_leases == Some(true),
             };
             spec.replication.insert(namespace.name.clone(), replication);
         }

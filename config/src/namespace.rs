@@ -144,6 +144,14 @@ declare_settings! {
             with: example("true"),
             field write_lease: Option<bool>,
         },
+        "read_leases" {
+            doc: "Whether daemons serve strong reads from memory, under a lease from the key's replicas. The reads stay linearizable. A \
+                  write then waits for every daemon that holds a lease, and for up to 2 s if one has failed. Use it in a strong \
+                  namespace whose keys are read often and written rarely. Defaults to false.",
+            kind: Kind::Bool,
+            with: example("false"),
+            field read_leases: Option<bool>,
+        },
         "set_members" {
             doc: "The maximum number of members in a set, for eventual namespaces (rule E12). Defaults to limits.set_members of the daemon \
                   that accepts the write.",
@@ -267,6 +275,8 @@ pub struct NamespaceReplication {
     pub is_uncompressed: bool,
     /// `write_lease = true`: a daemon accepts writes only under a lease from the majority.
     pub needs_write_lease: bool,
+    /// `read_leases = true`: daemons serve strong reads under a lease, which a write must revoke.
+    pub has_read_leases: bool,
 }
 
 /// Where a namespace's replicas are, apart from their number.
@@ -400,6 +410,9 @@ pub(crate) fn namespace_rules(written: &RawNamespace) -> Vec<(&'static str, Stri
     }
     if written.mode == Mode::Strong && written.write_lease.is_some() {
         violations.push(("write_lease", "strong writes always need a majority: remove this setting, or use mode \"eventual\"".to_owned()));
+    }
+    if written.mode == Mode::Eventual && written.read_leases == Some(true) {
+        violations.push(("read_leases", "applies only to a strong namespace: remove this setting, or use mode \"strong\"".to_owned()));
     }
     if written.mode == Mode::Strong && written.set_members.is_some() {
         violations.push(("set_members", "a strong namespace holds no sets: remove this setting, or use mode \"eventual\"".to_owned()));

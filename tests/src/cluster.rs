@@ -19,7 +19,7 @@ use isochrone_simulator::world::{HostCommand, elapsed};
 use isochrone_store::Store;
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::clients::{bank, local, request_queue, strong, unique_keys, watching};
+use crate::clients::{bank, leased, local, request_queue, strong, unique_keys, watching};
 use crate::model::typed::TypedKey;
 use crate::proxy::site::{self, SiteClient};
 use crate::redis;
@@ -76,6 +76,9 @@ pub async fn run(shared: Arc<Shared>, me: usize) -> turmoil::Result {
             tokio::spawn(watching::receive(Arc::clone(&shared), node.clone(), me, incarnation));
             if me == 0 {
                 tokio::spawn(crate::policy_changes::run(Arc::clone(&shared), node.clone(), incarnation));
+            }
+            if shared.has_read_leases {
+                leased::spawn_all(&shared, &api, me, incarnation);
             }
             if shared.has_redis {
                 tokio::spawn(redis::client::run(Arc::clone(&shared), node.clone(), me, incarnation));

@@ -41,9 +41,17 @@ pub(crate) async fn run(shared: Arc<Shared>, node: Node, incarnation: u64) {
     }
 }
 
-/// Adds the policies of `cache`, `data`, `strong` and `bank`. Only the last may have a table in the file already.
+/// Adds the policies of `cache`, `data`, `strong` and `bank`.
 fn file_with(file: &str, [cache, data, strong, bank]: [&str; 4]) -> String {
-    let table = |name, mode, policy| format!("\n[[namespace]]\nname = \"{name}\"\nmode = \"{mode}\"\n{policy}\n");
-    let file = file.replace("name = \"bank\"\n", &format!("name = \"bank\"\n{bank}\n"));
-    [file, table("cache", "eventual", cache), table("data", "eventual", data), table("strong", "strong", strong)].concat()
+    let tables = [("bank", "strong", bank), ("cache", "eventual", cache), ("data", "eventual", data), ("strong", "strong", strong)];
+    tables.into_iter().fold(file.to_owned(), |file, (name, mode, policy)| with_setting(&file, name, mode, policy))
+}
+
+/// Adds a line to a namespace's table in a cluster file, or appends such a table.
+pub(crate) fn with_setting(file: &str, name: &str, mode: &str, line: &str) -> String {
+    let name_line = format!("\nname = \"{name}\"\n");
+    if file.contains(&name_line) {
+        return file.replace(&name_line, &format!("{name_line}{line}\n"));
+    }
+    format!("{file}\n[[namespace]]{name_line}mode = \"{mode}\"\n{line}\n")
 }

@@ -24,6 +24,7 @@ pub fn check(plan: &Plan) -> Result<(), String> {
     let outcome = run_alone(plan.clone());
     assert!(outcome.acknowledged > 0, "seed {}: {outcome:?}", plan.seed);
     assert!(!plan.has_proxies || outcome.purges_and_hits.0 > 0 && outcome.purges_and_hits.1 > 0, "seed {}: {outcome}", plan.seed);
+    assert!(!plan.has_read_leases || outcome.leased_reads > 0, "seed {}: {outcome}", plan.seed);
     let violations: String = outcome.violations.iter().map(|violation| format!("\n    {violation}")).collect();
     if violations.is_empty() { Ok(()) } else { Err(format!("seed {}: {outcome}{violations}\n  again: {}", plan.seed, again(plan))) }
 }

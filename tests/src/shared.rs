@@ -97,6 +97,8 @@ pub struct Shared {
     pub has_proxies: bool,
     /// Whether every daemon has Redis clients.
     pub has_redis: bool,
+    /// Whether the strong namespaces have read leases.
+    pub has_read_leases: bool,
     /// The history of the Redis clients.
     pub redis: Mutex<RedisHistory>,
     /// The site behind the proxies.
@@ -154,6 +156,7 @@ impl Shared {
             world: Arc::new(World::new(plan.world(shape))),
             has_proxies: plan.has_proxies,
             has_redis: plan.has_redis,
+            has_read_leases: plan.has_read_leases,
             redis: Mutex::default(),
             site: Mutex::default(),
             delivered_since: Mutex::default(),

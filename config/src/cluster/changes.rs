@@ -178,7 +178,7 @@ fn fields(spec: &NamespaceSpec) -> [(&'static str, String); 7] {
 }
 
 /// The settings that are not part of [`NamespaceSpec`].
-fn other_fields(spec: &ClusterSpec, name: &Namespace) -> [(&'static str, String); 9] {
+fn other_fields(spec: &ClusterSpec, name: &Namespace) -> [(&'static str, String); 10] {
     let cache = spec.cache_settings(name);
     let replication = spec.replication(name);
     let placement = spec.placement(name).cloned().unwrap_or_default();
@@ -197,6 +197,7 @@ fn other_fields(spec: &ClusterSpec, name: &Namespace) -> [(&'static str, String)
         ("replicate", if replication.sends_only_keys { "keys" } else { "values" }.to_owned()),
         ("compress", (!replication.is_uncompressed).to_string()),
         ("write_lease", replication.needs_write_lease.to_string()),
+        ("read_leases", replication.has_read_leases.to_string()),
     ]
 }
 

@@ -120,7 +120,8 @@ declare_settings! {
         },
         "strong.copies_bytes" {
             doc: "Memory for the last known values of strong keys. They serve reads at level local (rule Q17), even in a partitioned \
-                  region. The least used values are evicted first. With 0, every such read goes to a quorum.",
+                  region. The least used values are evicted first. With 0, every such read goes to a quorum. The values under read \
+                  leases have a limit of the same size, and so have the leases that a replica issues.",
             kind: bytes(ByteSize::bytes(0), ByteSize::gib(1 << 20)),
             with: default("32MiB"),
             field copies_bytes: ByteSize,

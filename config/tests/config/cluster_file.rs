@@ -248,6 +248,13 @@ fn only_an_evictable_namespace_chooses_what_it_evicts_and_whether_it_uses_the_di
 }
 
 #[test]
+fn only_a_strong_namespace_has_read_leases() {
+    let parse = |mode| ClusterSpec::parse(&format!("[[namespace]]\nname = 'flags'\nmode = '{mode}'\nread_leases = true\n"), "cluster.toml");
+    assert!(parse("strong").unwrap().replication(&"flags".parse().unwrap()).has_read_leases);
+    assert!(parse("eventual").unwrap_err().to_string().contains("applies only to a strong namespace"));
+}
+
+#[test]
 fn only_an_evictable_namespace_replicates_keys_and_any_eventual_one_turns_compression_off() {
     let settings = "replicate = \"keys\"\ncompress = false\n";
     let text = format!("[[namespace]]\nname = \"cache\"\nmode = \"eventual\"\n{settings}");

@@ -28,18 +28,22 @@ impl Backend for Node {
     }
 
     fn glance(&self, ns: &Namespace, key: &[u8], level: Level, session: Option<&str>) -> FastRead {
-        self.components.local.traffic.count_key(ns, key, false);
         if self.components.local.is_out_of_cluster() {
             return FastRead::Ask;
         }
-        let read = self.components.reads.try_read_fast(ns, key, level, session);
+        let read = match level {
+            Level::Strong => self.components.strong_path.try_read_leased(ns, key, session).map_or(FastRead::Ask, FastRead::Answer),
+            _ => self.components.reads.try_read_fast(ns, key, level, session),
+        };
         if let FastRead::Answer(served) = &read {
+            self.components.local.traffic.count_key(ns, key, false);
             self.components.local.lookups.count(ns, served.object.is_some());
         }
         read
     }
 
     fn read(&self, command: ReadCommand) -> BoxFuture<'_, Result<Served, Refusal>> {
+        self.components.local.traffic.count_key(&command.ns, command.key.as_bytes(), false);
         self.components.route(command)
     }
 

@@ -391,6 +391,8 @@ pub enum Mutation {
     FillWithoutMargin,
     /// F3: the stable time passes the miss of an open fill.
     FillWithoutHold,
+    /// A bug of the acceptor or the lease holder.
+    Quorum(isochrone_quorum::Mutation),
 }
 
 impl Mutation {
@@ -405,6 +407,11 @@ impl NodeOptions {
     /// The backoff for retrying a peer.
     pub(crate) const fn resend_pauses(&self) -> Backoff {
         Backoff::new(self.backoff.0, self.backoff.1)
+    }
+
+    /// The bug that a test has planted in `isochrone_quorum`.
+    pub(crate) const fn quorum_mutation(&self) -> Option<isochrone_quorum::Mutation> {
+        if let Some(Mutation::Quorum(mutation)) = self.mutation { Some(mutation) } else { None }
     }
 
     /// Whether a test has planted this bug.

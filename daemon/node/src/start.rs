@@ -138,6 +138,7 @@ impl Node {
         let stored = identity::load(&parts.store, parts.identity.node, parts.environment.seed).await?;
         let actors = OwnActors::load(&parts.store, parts.identity.node, parts.environment.seed, stored.incarnation, &parts.options).await?;
         let flushes = crate::cluster::flushes::NamespaceFlushes::load(&parts.store)?;
+        let leased_before = strong::leased_namespaces::load(&parts.store)?;
         let acceptor = isochrone_quorum::Member { node: parts.identity.node, store: stored.store };
         let strong = (parts.strong)(acceptor)?;
         identity::check_strong_store(&parts.store, strong.is_new()).await?;
@@ -171,6 +172,8 @@ impl Node {
             incarnation: stored.incarnation,
             store: strong,
             mesh: mesh.clone(),
+            system_clock: clock.system(),
+            leased_before: leased_before.clone(),
             environment: &parts.environment,
             options: &parts.options,
         });
@@ -202,6 +205,11 @@ impl Node {
         host_cache(&components);
         router.set_node(&components);
         spawn_tasks(&components, &admission, &hooks);
+        components.local.spawn(strong::leased_namespaces::follow(
+            Arc::clone(&components.strong_path),
+            components.store.clone(),
+            leased_before,
+        ));
         // A restarted daemon must not open its listeners before it knows its sites.
         components.membership.activation.wait_for_first().await;
         Ok(Self { components, hooks, started: Instant::now() })
@@ -218,10 +226,13 @@ impl Node {
         self.components.store.clone().close().await;
     }
 
-    /// The first step of a restart: other daemons become the homes of this one's Redis keys, while it still serves.
+    /// The first step of a restart: other daemons become the homes of this one's Redis keys, and it gives up its read leases. It still
+    /// serves.
     #[doc(hidden)]
     pub fn prepare_release(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.components.redis.hand_over())
+        Box::pin(async {
+            tokio::join!(biased; self.components.redis.hand_over(), self.components.strong_path.strong.end_leases());
+        })
     }
 
     /// Stops the node after [`Self::prepare_release`], in a process that keeps running. It serves nothing afterwards (M13). Unlike

@@ -25,6 +25,7 @@ Usage: cargo sim [OPTIONS]
   --sparse          use a sparse mesh, with up to thirteen daemons
   --nine            use nine regions, and keep changing the placement policies
   --redis           send Redis commands instead of HTTP requests
+  --leases          give the strong namespaces read leases, and run only their clients
   --trace           print every event; with RUST_LOG set, the daemons' logs go to standard error
 
   --soak            run the applications of `cargo sim-cache` on six real daemons instead; it takes --seed and --minutes
@@ -58,6 +59,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<(Range<u64>, Plan, W
             "--sparse" => plan.has_sparse_mesh = true,
             "--nine" => plan.has_nine_regions = true,
             "--redis" => plan = plan.for_redis(),
+            "--leases" => plan = plan.with_read_leases(),
             "--trace" => (plan.shown, proxy.is_traced) = (true, true),
             "--soak" => workload = Workload::Soak,
             "--proxy" => is_proxy = true,

@@ -202,7 +202,7 @@ fn post(path: &str, body: &Value, headers: &[(&str, String)]) -> Call {
     request(Method::POST, path, &headers, body.to_string().into())
 }
 
-fn transaction(body: &Value, headers: &[(&str, String)]) -> Call {
+pub(super) fn transaction(body: &Value, headers: &[(&str, String)]) -> Call {
     post("/v1/txn", body, headers)
 }
 

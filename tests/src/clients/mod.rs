@@ -2,6 +2,7 @@
 
 pub mod bank;
 pub mod calls;
+pub mod leased;
 pub mod local;
 pub mod real;
 pub mod request_queue;

@@ -237,7 +237,7 @@ pub(super) fn path(key: &str) -> String {
     format!("/v1/kv/strong/{key}")
 }
 
-fn revision_of(etag: &str) -> Option<Revision> {
+pub(super) fn revision_of(etag: &str) -> Option<Revision> {
     version_of(etag).map(|version| Revision(version.hlc.0))
 }
 
@@ -294,7 +294,7 @@ fn age_of(response: &ApiResponse) -> Result<Option<Duration>, String> {
 }
 
 /// 503, 507 and every 4xx guarantee that the operation was not applied.
-const fn result_of_failure(status: u16) -> StrongResult {
+pub(super) const fn result_of_failure(status: u16) -> StrongResult {
     match status {
         412 => StrongResult::ConditionFailed,
         400..=499 | 501 | 503 | 507 => StrongResult::NotApplied,
@@ -320,10 +320,11 @@ fn result_of_line(op: StrongOp, response: &serde_json::Value) -> StrongResult {
 }
 
 /// Runs one operation directly on a daemon's API and records the result.
-async fn call_locally(shared: &Shared, api: &Api, node: usize, key: &str, op: StrongOp) -> StrongResult {
+pub(super) async fn call_locally(shared: &Shared, api: &Api, node: usize, key: &str, op: StrongOp) -> StrongResult {
     let asked = elapsed();
     let id = lock(&shared.strong).begin(key, op, asked);
     let response = send(api, call_of(key, id, op, &[])).await;
+    lock(&shared.strong).leased_reads += u64::from(response.text("isochrone-path").is_some_and(|path| path.starts_with("way=lease")));
     let result = result_of(op, &response).unwrap_or_else(|text| {
         lock(&shared.history).violate(ViolationKind::BadResponse, format!("daemon {node} shows {text}"));
         StrongResult::NotApplied

@@ -67,6 +67,8 @@ pub struct StrongHistory {
     violations: Vec<String>,
     /// Writes that were acknowledged.
     pub acknowledged: u64,
+    /// Reads that a lease served.
+    pub leased_reads: u64,
 }
 
 /// The value for a put: its id followed by padding derived from it.

@@ -20,6 +20,7 @@ use crate::clients::roaming;
 use crate::clients::script::{self, ScriptedRequest};
 use crate::clients::watching;
 use crate::faults::{self, Fault, Planned};
+use crate::policy_changes::with_setting;
 use crate::proxy::site::ORIGIN_TABLE;
 use crate::shared::{Shared, Stage, lock};
 use crate::violation::{RunViolation, ViolationKind};
@@ -39,7 +40,12 @@ const RESTART: Duration = Duration::from_millis(700);
 /// The command that replays a run.
 #[must_use]
 pub fn again(plan: &Plan) -> String {
-    let flags = [(plan.has_sparse_mesh, " --sparse"), (plan.has_nine_regions, " --nine"), (plan.has_redis, " --redis")];
+    let flags = [
+        (plan.has_sparse_mesh, " --sparse"),
+        (plan.has_nine_regions, " --nine"),
+        (plan.has_redis, " --redis"),
+        (plan.has_read_leases, " --leases"),
+    ];
     let flags: String = flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).collect();
     match plan.turnover {
         Some(TurnoverPlan { restarts, replacements }) => {
@@ -70,6 +76,8 @@ pub struct Plan {
     pub has_proxies: bool,
     /// Whether every daemon has Redis clients.
     pub has_redis: bool,
+    /// Whether the strong namespaces have read leases, and every daemon has clients that keep reading a few keys.
+    pub has_read_leases: bool,
     /// Whether the mesh is sparse (M16). A generated shape then has more daemons in each region.
     pub has_sparse_mesh: bool,
     /// Whether a generated shape has nine regions. The placement policies then change during the run.
@@ -98,6 +106,7 @@ impl Plan {
             only_strong: false,
             has_proxies: false,
             has_redis: false,
+            has_read_leases: false,
             has_sparse_mesh: false,
             has_nine_regions: false,
             tune: None,
@@ -118,8 +127,19 @@ impl Plan {
     pub fn world(&self, shape: Shape) -> WorldOptions {
         let mesh = if self.has_sparse_mesh { "mesh = \"sparse\"\n" } else { "" };
         let origin = if self.has_proxies { ORIGIN_TABLE } else { "" };
-        let cluster_file = [mesh, self.cluster_file, origin].concat();
+        let mut cluster_file = [mesh, self.cluster_file, origin].concat();
+        if self.has_read_leases {
+            for name in ["strong", "bank"] {
+                cluster_file = with_setting(&cluster_file, name, "strong", "read_leases = true");
+            }
+        }
         WorldOptions { seed: self.seed, shape, cluster_file, mutation: self.mutation, tune: self.tune, is_traced: self.shown }
+    }
+
+    /// This plan with read leases, and without the clients of eventual namespaces and proxies.
+    #[must_use]
+    pub fn with_read_leases(self) -> Self {
+        Self { has_read_leases: true, only_strong: true, has_proxies: false, ..self }
     }
 
     /// This plan with Redis clients in place of the HTTP clients and the proxies.
@@ -144,7 +164,8 @@ pub struct Outcome {
     pub acknowledged: u64,
     /// Settled purges, and hits at the proxies.
     pub purges_and_hits: (u64, u64),
-
+    /// Reads that a lease served.
+    pub leased_reads: u64,
     /// Virtual time that it took.
     pub elapsed: Duration,
 }
@@ -153,7 +174,9 @@ impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { trace, events, responses, acknowledged, purges_and_hits: (purges, hits), elapsed, .. } = self;
         write!(f, "trace {trace:016x} over {events} events, {responses} reads, {acknowledged} writes, {purges} purges, {hits} hits, ")?;
-
+        if self.leased_reads > 0 {
+            write!(f, "{} leased reads, ", self.leased_reads)?;
+        }
         write!(f, "{:.1} s", elapsed.as_secs_f64())
     }
 }
@@ -209,7 +232,7 @@ pub fn run(plan: &Plan) -> Outcome {
         responses: history.responses,
         acknowledged: history.acknowledged + lock(&shared.typed).acknowledged + strong.acknowledged + redis.acknowledged(),
         purges_and_hits: (site.purges, site.hits),
-
+        leased_reads: strong.leased_reads,
         elapsed,
     }
 }

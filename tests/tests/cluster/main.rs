@@ -13,6 +13,7 @@ mod http3;
 mod locks;
 mod partition;
 mod proxy;
+mod read_leases;
 mod removal;
 mod repair;
 mod sagas;

@@ -25,6 +25,7 @@ mod nine_regions;
 mod planned_stops;
 mod policies;
 mod proxies;
+mod read_leases;
 mod redis_contention;
 mod redis_messages;
 mod redis_pops;

@@ -64,13 +64,11 @@ impl ReadConditions {
 }
 
 impl Api {
-    /// Looks a key up in the backend's memory without waiting. The namespace must be eventual and in this thread's cache.
+    /// Looks a key up in the backend's memory without waiting, at its default level. The namespace must be in this thread's cache.
     pub(super) fn read_from_memory(&self, ns: &str, key: &str, session: Option<&str>) -> Option<Served> {
         let ns = cached_namespace(ns)?;
-        if self.0.backend.namespace(&ns)?.mode != Mode::Eventual {
-            return None;
-        }
-        match self.0.backend.glance(&ns, key.as_bytes(), Level::Local, session) {
+        let level = self.0.backend.namespace(&ns)?.mode.default_level();
+        match self.0.backend.glance(&ns, key.as_bytes(), level, session) {
             FastRead::Answer(served) => Some(served),
             FastRead::Ask => None,
         }

@@ -50,6 +50,11 @@ impl SteadyClock {
         WallMicros(self.origin_micros.load(Ordering::Relaxed).wrapping_add(self.began.elapsed().as_micros() as u64))
     }
 
+    /// Returns a function that reads the system clock.
+    pub(crate) fn system(&self) -> WallClock {
+        Arc::clone(&self.system)
+    }
+
     pub(crate) fn system_time(&self) -> WallMicros {
         (self.system)()
     }

@@ -57,6 +57,8 @@ pub(crate) struct ClusterView {
     replica_counts: BTreeSet<usize>,
     /// Whether any namespace has `write_lease`.
     pub(crate) has_write_leases: bool,
+    /// The namespaces that have `read_leases`.
+    pub(crate) read_lease_namespaces: Vec<Namespace>,
     served_fingerprint: u64,
     members_fingerprint: u64,
     /// The number of members in each region.
@@ -182,6 +184,12 @@ impl ClusterView {
             format,
             replica_counts,
             has_write_leases,
+            read_lease_namespaces: spec
+                .namespaces()
+                .map(|ns| &ns.name)
+                .filter(|ns| spec.replication(ns).has_read_leases)
+                .cloned()
+                .collect(),
             applied: state.applied,
             members: state.members.clone(),
             removed: state.removed.keys().copied().filter(|node| !state.members.contains_key(node)).collect(),

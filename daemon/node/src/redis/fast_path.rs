@@ -23,7 +23,7 @@ const KEYS_MAX: usize = 128;
 /// The first keys of this many commands are brought into the processor's cache together.
 const PREFETCH_COMMANDS: usize = 16;
 
-/// A command that the fast path may run: a read of eventual keys, or a write of one evictable key.
+/// A command that the fast path may run: a read, or a write of one evictable key.
 #[derive(Clone, Copy)]
 pub(super) struct FastCommand<'a> {
     pub(super) command: &'a Command,
@@ -33,6 +33,7 @@ pub(super) struct FastCommand<'a> {
 }
 
 impl<'a> FastCommand<'a> {
+    /// Returns a command on eventual keys, or on none.
     pub(super) fn of(view: &'a ClusterView, database: &RedisDatabase, command: &'a Command, arguments: &'a [&'a [u8]]) -> Option<Self> {
         if command.is_script() || command.needs_strong_keys() || command.has(Property::MeasuresRecord) {
             return None;
@@ -51,6 +52,28 @@ impl<'a> FastCommand<'a> {
             _ => spec.mode == Mode::Eventual && !command.may_write(),
         };
         is_fast.then_some(Self { command, arguments, spec, key_count })
+    }
+
+    /// Returns a command that only reads, if it has keys and they are all in one namespace.
+    pub(super) fn read_in_one_namespace(
+        view: &'a ClusterView,
+        database: &RedisDatabase,
+        command: &'a Command,
+        arguments: &'a [&'a [u8]],
+    ) -> Option<Self> {
+        if command.may_write() || command.is_script() || command.has(Property::MeasuresRecord) {
+            return None;
+        }
+        let mut keys = command.keys(arguments);
+        let ns = database.namespace_of(keys.next()?);
+        let mut key_count = 1;
+        for key in keys {
+            key_count += 1;
+            if key_count > KEYS_MAX || database.namespace_of(key) != ns {
+                return None;
+            }
+        }
+        Some(Self { command, arguments, spec: view.namespace(ns)?, key_count })
     }
 
     /// Its keys, not yet loaded. An invalid one is `None`.
@@ -162,7 +185,10 @@ impl RedisPath {
         if !self.allows_fast_path(&view, database) {
             return None;
         }
-        self.try_command(&view, FastCommand::of(&view, database, command, arguments)?, FastOptions::local(level))
+        match FastCommand::of(&view, database, command, arguments) {
+            Some(fast) => self.try_command(&view, fast, FastOptions::local(level)),
+            None => self.try_leased_read(&view, database, command, arguments, level),
+        }
     }
 
     /// Runs the first commands of a pipeline, as far as they need no wait and their replies fit.
@@ -295,7 +321,7 @@ impl RedisPath {
         self.load_found(loaded, found, stable).ok()
     }
 
-    fn run_on(
+    pub(super) fn run_on(
         &self,
         fast: FastCommand<'_>,
         keys: &mut [LoadedKey<'_>],
@@ -315,7 +341,7 @@ impl RedisPath {
         Some((batch.result_of(reply), batch.commit()))
     }
 
-    fn count_and_unload(&self, view: &ClusterView, loaded: LoadedKey<'_>, is_write: bool, now_ms: i64) {
+    pub(super) fn count_and_unload(&self, view: &ClusterView, loaded: LoadedKey<'_>, is_write: bool, now_ms: i64) {
         if !is_write {
             self.count_lookup(view, &loaded, loaded.access == KeyAccess::Use, now_ms);
         }

@@ -27,6 +27,7 @@ mod homes;
 mod index_order;
 mod interpreters;
 mod keyspace;
+mod leased_reads;
 mod listing;
 mod loading;
 mod local;

@@ -109,7 +109,7 @@ impl RedisPath {
         true
     }
 
-    fn load_object(&self, loaded: &mut LoadedKey<'_>, object: Option<Object>) {
+    pub(super) fn load_object(&self, loaded: &mut LoadedKey<'_>, object: Option<Object>) {
         let Some(object) = object else { return };
         let live = Live { value: object.value, content_type: object.content_type, expires_at: object.expires_at };
         let list = records::list_entry(&live);
@@ -162,6 +162,9 @@ impl RedisPath {
             writes.extend(self.strong_write(loaded, effects, is_conditional, now_ms)?.map(|op| (ns.clone(), key.clone(), op)));
             let demand = loaded.stored.map_or(KeyRequirement::Absent, |version| KeyRequirement::Version(Some(version)));
             conditions.extend(is_conditional.then_some(Condition { ns, key, demand }));
+        }
+        if writes.is_empty() && keys.len() > 1 && self.are_confirmed_by_leases(keys.iter().map(|(loaded, _)| &**loaded)) {
+            return Ok(true);
         }
         let slots = Vec::from_iter(keys.iter().map(|(loaded, _)| (&loaded.spec.name, loaded.slot)));
         // A write that the deadline cuts short has an unknown outcome.

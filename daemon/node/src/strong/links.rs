@@ -17,6 +17,7 @@ use tokio::sync::Notify;
 
 use super::forwarding::{ForwardedProposal, ForwardedResult, ForwardingChannel, PendingForwards};
 use super::outbox::{LinkOutbox, split_message};
+use super::read_leases::{HolderMessage, IssuerMessage};
 use super::read_records::BallotResponse;
 use super::{QuorumEngine, QuorumWork, ReplyTo};
 use crate::cluster::peers::wait_for_peer;
@@ -33,15 +34,17 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// A channel counts as idle once it has not been used for between one and two of these (M16).
 const IDLE_CHECK: Duration = Duration::from_secs(15);
 
-/// A message on a channel: a protocol message ([`Request`] or [`Answer`]), or a forwarded proposal or its result.
+/// A message on a channel: a protocol message ([`Request`] or [`Answer`]), a forwarded proposal or its result, or a lease message.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum LinkMessage<R, W, B = ()> {
+pub(crate) enum LinkMessage<R, W, B = (), L = ()> {
     /// A protocol request or response.
     Round(R),
     /// A forwarded proposal or its result.
     Wish(W),
     /// A read that wants no large record, or the ballot that it gets instead (Q22). Since cluster format 8.
     Ballot(B),
+    /// A message about a read lease (Q23). Only daemons that know the setting `read_leases` send it.
+    Lease(L),
 }
 
 /// A channel that this daemon opened.
@@ -147,7 +150,7 @@ async fn run_channel(context: &StrongPath, peer: NodeId, link: &QuorumLink, chan
     let (out, mut answers) = channel.split();
     let hear = async {
         while let Ok(Some(frame)) = answers.message().await {
-            let Ok(responses) = messages::<LinkMessage<Answer, ForwardedResult, BallotResponse>>(&frame) else {
+            let Ok(responses) = messages::<LinkMessage<Answer, ForwardedResult, BallotResponse, IssuerMessage>>(&frame) else {
                 tracing::warn!(%peer, "cannot decode a quorum response; closing the channel");
                 return;
             };
@@ -157,6 +160,7 @@ async fn run_channel(context: &StrongPath, peer: NodeId, link: &QuorumLink, chan
                 LinkMessage::Round(response) => (response.from.node == peer).then_some(QuorumWork::Response(response)),
                 LinkMessage::Ballot(response) if response.from.node == peer => context.strong.complete_ballot(response),
                 LinkMessage::Ballot(_) => None,
+                LinkMessage::Lease(message) => Some(message.into_work(peer)),
                 LinkMessage::Wish(back) => {
                     link.pending_forwards.end(back);
                     None
@@ -188,7 +192,7 @@ impl StrongPath {
     async fn receive_requests(&self, from: &PeerIdentity, mut incoming: ChannelReceiver, outbox: &Arc<LinkOutbox>) {
         let channel = Arc::new(ForwardingChannel { from: from.node, outbox: Arc::clone(outbox) });
         while let Ok(Some(frame)) = incoming.message().await {
-            let requests = match messages::<LinkMessage<Request, ForwardedProposal, Request>>(&frame) {
+            let requests = match messages::<LinkMessage<Request, ForwardedProposal, Request, HolderMessage>>(&frame) {
                 Ok(requests) => requests,
                 Err(reason) => {
                     tracing::warn!(peer = %from.node, %reason, "cannot decode a quorum request; closing the channel");
@@ -198,6 +202,7 @@ impl StrongPath {
             self.strong.run(requests.into_iter().filter_map(|requests| match requests {
                 LinkMessage::Round(request) => Some(QuorumWork::Request { to: ReplyTo::Peer(Arc::clone(outbox)), request }),
                 LinkMessage::Ballot(request) => Some(QuorumWork::Request { to: ReplyTo::BallotReader(Arc::clone(outbox)), request }),
+                LinkMessage::Lease(message) => Some(message.into_work(from.node, ReplyTo::Peer(Arc::clone(outbox)))),
                 LinkMessage::Wish(forwarded) => {
                     self.start_forwarded(&channel, forwarded);
                     None

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use isochrone_command::admin::StrongOperations;
 use isochrone_quorum::{Began, Failure, Outcome};
-use metrics::{Counter, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, histogram};
+use metrics::{Counter, Gauge, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
 
 use super::operate::FinishedOperation;
 
@@ -25,6 +25,14 @@ pub(crate) struct QuorumMeters {
     writes: Histogram,
     /// Duplicates `by_path` and `by_outcome` for the status report, because values cannot be read back from the recorder.
     tally: OperationTally,
+    pub(super) leases: LeaseMeters,
+}
+
+pub(super) struct LeaseMeters {
+    pub(super) reads: Counter,
+    pub(super) keys: Gauge,
+    pub(super) revocations: Counter,
+    pub(super) waits: Histogram,
 }
 
 #[derive(Debug, Default)]
@@ -51,6 +59,12 @@ impl QuorumMeters {
             reads: histogram!("isochrone_strong_seconds", "op" => "read"),
             writes: histogram!("isochrone_strong_seconds", "op" => "write"),
             tally: OperationTally::default(),
+            leases: LeaseMeters {
+                reads: counter!("isochrone_strong_leased_reads_total"),
+                keys: gauge!("isochrone_strong_leased_keys"),
+                revocations: counter!("isochrone_strong_lease_revocations_total"),
+                waits: histogram!("isochrone_strong_lease_wait_seconds"),
+            },
         }
     }
 
@@ -127,5 +141,9 @@ pub(crate) fn describe() {
     );
     describe_gauge!("isochrone_strong_slots_moving", "Slots that are moving between replica sets (rule Q14), on the council's leader");
     describe_gauge!("isochrone_strong_keys_to_certify", "Keys that slot moves have listed but not yet certified, on the council's leader");
+    describe_counter!("isochrone_strong_leased_reads_total", "Strong reads that a read lease served. They count as no strong operation");
+    describe_gauge!("isochrone_strong_leased_keys", "Keys for which this daemon holds a read lease, or is requesting one");
+    describe_counter!("isochrone_strong_lease_revocations_total", "Read leases that this replica revoked for a write or a slot move");
+    describe_histogram!("isochrone_strong_lease_wait_seconds", Unit::Seconds, "How long writes waited at this replica for read leases");
     describe_histogram!("isochrone_strong_seconds", Unit::Seconds, "Latency of reads and writes in strong namespaces");
 }

@@ -10,6 +10,8 @@
 //!   council ──state──> configurations ──> Proposer, Acceptor (adopt)
 //!
 //!   background tasks: moves (Q14), gc (garbage collection, Q16), prefetch (Q17), owner (Q18)
+//!
+//!   reads ──> read_leases ──> LeaseHolder ══> Acceptor, which parks writes until the leases are released (Q23)
 //! ```
 //!
 //! An `Answer` is an acceptor's response.
@@ -29,6 +31,7 @@ mod hints;
 mod in_flight;
 pub(crate) mod journal;
 mod latest;
+pub(crate) mod leased_namespaces;
 mod links;
 mod list;
 mod locks;
@@ -43,6 +46,7 @@ pub(crate) mod path;
 mod pinned;
 mod prefetch;
 mod read_copies;
+mod read_leases;
 mod read_records;
 mod recent_states;
 mod registers;
@@ -122,6 +126,8 @@ pub(crate) enum QuorumWork {
     Request { to: ReplyTo, request: Request },
     /// A response to a local proposer, mover or collector.
     Response(Answer),
+    /// A message about a read lease.
+    Lease(Box<read_leases::LeaseWork>),
 }
 
 /// A request whose slot's phase this daemon has not learned yet.
@@ -163,6 +169,7 @@ pub(crate) struct QuorumEngine {
     hints: Arc<AcceptHints>,
     chosen: ReadCopyCache,
     read_records: read_records::ReadRecords,
+    leases: read_leases::ReadLeases,
     moves: SlotMoves,
     delays: GcBlockers,
     bounds: Bounds,
@@ -182,6 +189,9 @@ pub(crate) struct EngineParts<'a> {
     pub(crate) store: StrongStore,
     pub(crate) mesh: Mesh,
     pub(crate) format: Arc<AtomicU32>,
+    pub(crate) system_clock: WallClock,
+    /// The namespaces in which the previous run may have issued read leases.
+    pub(crate) leased_before: Vec<Namespace>,
     pub(crate) environment: &'a Environment,
     pub(crate) options: &'a NodeOptions,
 }
@@ -205,11 +215,12 @@ const fn is_allowed_when_full(content: &Content) -> bool {
 impl QuorumEngine {
     /// Creates an engine that knows no slot configuration yet.
     pub(crate) fn new(parts: EngineParts<'_>) -> Arc<Self> {
-        let EngineParts { me, incarnation, store, mesh, format, environment, options } = parts;
+        let EngineParts { me, incarnation, store, mesh, format, system_clock, leased_before, environment, options } = parts;
         let strong = options.strong.clone();
         let for_proposer = proposer_options(options);
         let bounds = for_proposer.bounds;
-        let for_acceptor = AcceptorOptions { page_keys: strong.page_keys, page_bytes: strong.page_bytes, ..AcceptorOptions::default() };
+        let for_acceptor =
+            AcceptorOptions { page_keys: strong.page_keys, page_bytes: strong.page_bytes, mutation: options.quorum_mutation() };
         let this = Arc::new(Self {
             me,
             mesh,
@@ -237,6 +248,7 @@ impl QuorumEngine {
             chosen: ReadCopyCache::new(strong.copies_bytes),
             // Most of them share their value with a read copy.
             read_records: read_records::ReadRecords::new(strong.copies_bytes / 4),
+            leases: read_leases::ReadLeases::new(incarnation, system_clock, options, environment.seed),
             moves: SlotMoves::default(),
             delays: GcBlockers::default(),
             bounds,
@@ -250,6 +262,7 @@ impl QuorumEngine {
             options: strong,
             store,
         });
+        this.quarantine(leased_before);
         let weak = Arc::downgrade(&this);
         this.store.on_synced(Arc::new(move |place| {
             if let Some(this) = weak.upgrade() {
@@ -309,6 +322,7 @@ impl QuorumEngine {
             QuorumWork::Output(output) => self.handle_output(output, work),
             QuorumWork::Request { to, request } => self.accept(to, request, work),
             QuorumWork::Response(response) => self.route_response(response, work),
+            QuorumWork::Lease(lease) => self.dispatch_lease(*lease, work),
         }
     }
 
@@ -340,14 +354,17 @@ impl QuorumEngine {
         }
         let known = self.tables(request.scope.slot);
         let wanted = hints::summarize_accept(&request, |key| self.local_revision(request.scope.slot, key));
-        let effects = {
+        let (effects, is_parked) = {
             let mut acceptor = lock(&self.acceptor);
             let effects = acceptor.handle(&self.store, known.as_ref(), to, request);
             self.hint(wanted.as_ref(), &effects.rows);
-            self.persist(effects)
+            (self.persist(effects), acceptor.needs_lease_poll())
         };
         if self.store.is_failed() {
             return;
+        }
+        if is_parked {
+            self.poll_issued_leases(work);
         }
         effects.answers.into_iter().for_each(|(to, response)| self.respond(to, response, work));
         if let Some((to, request)) = effects.unlearned {
@@ -499,13 +516,14 @@ impl QuorumEngine {
                         }
                     }
                     DueWork::Deadline(operation) => self.expire(operation),
+                    DueWork::Leases => self.poll_leases(),
                 }
             }
             // Nearly every step ends before its timeout. Without this, each would still cost a wake-up.
             self.timers.drop_obsolete(|work| match work {
                 DueWork::Timer(timer) => !lock(&self.proposer).needs(*timer),
                 DueWork::Hedge { request, .. } => !lock(&self.proposer).awaits(request.tag),
-                DueWork::Deadline(_) => false,
+                DueWork::Deadline(_) | DueWork::Leases => false,
             });
         }
     }
@@ -513,6 +531,7 @@ impl QuorumEngine {
     /// Closes the store. Either all submitted writes are durable afterwards, or the process exits with an error.
     pub(crate) async fn close(&self) {
         self.expire_all();
+        self.leases.close();
         self.store.clone().close().await;
     }
 }

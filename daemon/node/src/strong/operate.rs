@@ -178,6 +178,9 @@ impl StrongPath {
         let (mut estimate_micros, mut lost) = (None, None);
         if let (ProposalKind::Change(change), Some(configuration)) = (&proposal.want, self.strong.configuration(slot, &key)) {
             self.strong.count_write(&configuration);
+            if self.strong.has_read_leases(&key.namespace) {
+                self.strong.release_lease(&key);
+            }
             let owner = self.strong.owner(&configuration);
             let estimates = self.estimates(&configuration, owner, self.strong.is_still_warm(slot, &key));
             let pattern = if owner == self.local.id() { None } else { self.strong.write_pattern(&key) };

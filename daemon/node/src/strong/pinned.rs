@@ -8,6 +8,7 @@ use super::arbiter::ArbiterResponse;
 use super::forwarding::{ForwardedProposal, ForwardedResult};
 use super::links::LinkMessage;
 use super::operate::{StrongReply, StrongRequest};
+use super::read_leases::{HolderMessage, IssuerMessage};
 use super::read_records::BallotResponse;
 use crate::wire;
 
@@ -15,11 +16,11 @@ use crate::wire;
 fn m3_messages_keep_their_bytes() {
     let channels = || recorded().filter(|stream| stream.kind == Channel(wire::QUORUM.0));
     MessagePins::default()
-        .message::<LinkMessage<Request, ForwardedProposal, Request>>(
+        .message::<LinkMessage<Request, ForwardedProposal, Request, HolderMessage>>(
             "quorum-ask",
             channels().flat_map(RecordedStream::asks).flat_map(messages_in),
         )
-        .message::<LinkMessage<Answer, ForwardedResult, BallotResponse>>(
+        .message::<LinkMessage<Answer, ForwardedResult, BallotResponse, IssuerMessage>>(
             "quorum-answer",
             channels().flat_map(RecordedStream::answers).flat_map(messages_in),
         )

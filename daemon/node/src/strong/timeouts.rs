@@ -7,6 +7,7 @@ use isochrone_ident::{Slot, lock};
 use isochrone_placement::slot_of;
 use isochrone_quorum::{KeyName, transfer_micros};
 
+use super::read_leases::TERM;
 use super::{QuorumEngine, micros};
 use crate::options::Mutation;
 
@@ -24,6 +25,7 @@ impl QuorumEngine {
         if farthest == 0 {
             return;
         }
+        self.update_lease_pause(farthest);
         let mut proposer = lock(&self.proposer);
         if default > 0 {
             proposer.set_round_trip_micros(default);
@@ -50,7 +52,9 @@ impl QuorumEngine {
     pub(crate) fn deadline_for(&self, key: &KeyName, bytes: usize) -> Duration {
         // A moving slot needs two majorities, and each phase change restarts its rounds.
         let is_moving = self.tables(slot_of(&key.namespace, key.key.as_bytes())).is_some_and(|known| known.phase().is_joint());
-        self.deadline() * (1 + u32::from(is_moving)) + self.transfer_time_of(key, bytes) * TRANSFERS_PER_OPERATION
+        // Only half of the time goes to the first route, and a failed lease holder blocks any route for a term.
+        let lease_wait = if self.has_read_leases(&key.namespace) { 2 * TERM } else { Duration::ZERO };
+        self.deadline() * (1 + u32::from(is_moving)) + self.transfer_time_of(key, bytes) * TRANSFERS_PER_OPERATION + lease_wait
     }
 
     /// The time allowed to transfer `bytes` or the key's local value, whichever is larger.

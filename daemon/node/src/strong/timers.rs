@@ -24,6 +24,8 @@ pub(crate) enum DueWork {
     },
     /// The deadline of an operation.
     Deadline(OperationId),
+    /// A poll of the read leases.
+    Leases,
 }
 
 /// Identifies a timer: its due time and a sequence number.

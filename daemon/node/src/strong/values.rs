@@ -1,7 +1,7 @@
 //! The API for reading and writing values in strong namespaces.
 
 use std::borrow::Cow;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,11 +9,13 @@ use isochrone_command::{
     Level, Matcher, Object, Preconditions, ReadCommand, Receipt, Refusal, Served, Source, WriteCommand, WriteOp, Written, revision_version,
 };
 use isochrone_config::NamespaceSpec;
-use isochrone_ident::{Hlc, Kind, Namespace, Version, WallMicros, lock};
+use isochrone_ident::{Hlc, Key, Kind, Namespace, Version, WallMicros, lock};
+use isochrone_quorum::internal::LeasedValue;
 use isochrone_quorum::{
     Act, Began, Change, Content, Effect, Envelope, Expect, Failure, FailureReason, Fence, Intent, KeyName, Outcome, Proposal, ProposalKind,
     RequestId, Revision, Value, Verdict, view,
 };
+use isochrone_replica::Session;
 use rand::RngExt;
 use tokio::time::Instant;
 
@@ -27,6 +29,9 @@ use crate::strong::path::StrongPath;
 /// The retry window of a request without an idempotency key is its deadline plus this. It also applies where the request is forwarded.
 pub(super) const ANONYMOUS_MARGIN: Duration = Duration::from_secs(6);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// The `Isochrone-Path` of a read that a lease served.
+static LEASED_PATH: LazyLock<Arc<str>> = LazyLock::new(|| "way=lease; began=nothing; trips=0; estimate-ms=0.0; took-ms=0.0".into());
 
 /// What a write can ask for beyond its [`WriteCommand`].
 #[derive(Clone, Copy, Default)]
@@ -260,7 +265,27 @@ impl StrongPath {
         self.read_with_revision(spec, command, false).await.map(|(served, _)| served)
     }
 
-    /// Also returns the revision of the key's last write, which may be a delete, if it was read from a quorum. With `needs_revision`, a
+    /// The fast path for reads at level `strong`: serves a key that has a read lease.
+    pub(crate) fn try_read_leased(&self, ns: &Namespace, key: &[u8], session: Option<&str>) -> Option<Served> {
+        if !self.strong.has_read_leases(ns) {
+            return None;
+        }
+        let leased = self.strong.read_leased(&KeyName { namespace: ns.clone(), key: Key::from_slice(key).ok()? })?;
+        Some(self.serve_leased(leased, self.sessions.session_of(session).ok()?))
+    }
+
+    fn serve_leased(&self, leased: LeasedValue, mut session: Session) -> Served {
+        self.strong.count_leased_reads(1);
+        session.note_strong(Hlc::at(self.local.now()));
+        let receipt = self.strong_receipt(Level::Strong, Some(0), session, Some(Arc::clone(&LEASED_PATH)));
+        Served { object: self.leased_object(leased), receipt, source: Source::Hit }
+    }
+
+    pub(crate) fn leased_object(&self, leased: LeasedValue) -> Option<Object> {
+        self.strong_object(leased.value.map(|value| (leased.revision, value)))
+    }
+
+    /// Also returns the revision of the key's last write, which may be a delete, if a quorum or a lease served it. With `needs_revision`, a
     /// read at level `strong` always has it for a missing key.
     pub(crate) async fn read_with_revision(
         self: &Arc<Self>,
@@ -281,6 +306,11 @@ impl StrongPath {
         }
         if !self.local.is_member() {
             return Err(Refusal::NotReady { detail: "it has not joined its cluster yet".into() });
+        }
+        let may_lease = command.level != Level::Local && !command.for_update && self.strong.has_read_leases(&key.namespace);
+        if may_lease && let Some(leased) = self.strong.read_leased(&key) {
+            let revision = leased.revision;
+            return Ok((self.serve_leased(leased, session), Some(revision)));
         }
         if command.level != Level::Local && self.strong.contended_keys.has(&key) {
             if let Some(object) = self.read_contended(&key, deadline).await.map(|value| self.strong_object(value))
@@ -306,6 +336,9 @@ impl StrongPath {
                 return Ok((served, None));
             }
         };
+        if may_lease {
+            self.strong.record_lease_miss(&key, value.as_ref().map_or(0, |value| value.bytes.len()));
+        }
         session.note_strong(Hlc::at(since));
         let receipt = self.strong_receipt(Level::Strong, Some(0), session, Some(path));
         let object = self.strong_object(value.map(|value| (revision, value)));
@@ -359,7 +392,8 @@ impl StrongPath {
     /// Converts a value for the API. Returns `None` if it has expired.
     pub(crate) fn strong_object(&self, held: Option<(Revision, Value)>) -> Option<Object> {
         let (revision, value) = held?;
-        let is_there = value.is_live(self.local.now(), self.local.options.clock.ahead_ms_max.saturating_mul(1000));
+        let is_there =
+            value.expires.is_none() || value.is_live(self.local.now(), self.local.options.clock.ahead_ms_max.saturating_mul(1000));
         is_there.then(|| Object {
             value: value.bytes,
             content_type: value.content_type,
@@ -368,13 +402,7 @@ impl StrongPath {
         })
     }
 
-    pub(crate) fn strong_receipt(
-        &self,
-        consistency: Level,
-        age_ms: Option<u64>,
-        session: isochrone_replica::Session,
-        path: Option<Arc<str>>,
-    ) -> Receipt {
+    pub(crate) fn strong_receipt(&self, consistency: Level, age_ms: Option<u64>, session: Session, path: Option<Arc<str>>) -> Receipt {
         Receipt { consistency, region: self.local.me.region.clone(), age_ms, session: Some(self.sessions.token(session)), path }
     }
 
