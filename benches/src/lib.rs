@@ -7,7 +7,7 @@
 //!
 //! [`report`] runs most of them, and writes the manual's figures. It is the only one whose exit code shows a failure. The others print a
 //! Markdown table. Each module's documentation says what it measures and how: [`deployed`], [`steady`], [`redis`], [`proxy`], [`visible`],
-//! [`wan`], [`strong`], [`transfers`], [`idle`], [`placement`], [`cache_aside`].
+//! [`wan`], [`strong`], [`transfers`], [`idle`], [`placement`], [`cache_aside`], [`read_leases`].
 //!
 //! Processes are stopped and files are removed even after an error, a panic, Ctrl-C or SIGTERM. After SIGKILL the processes are stopped,
 //! but the directories remain.
@@ -37,6 +37,7 @@ pub mod placement;
 pub mod process;
 pub mod proxy;
 pub mod rates;
+pub mod read_leases;
 pub mod redis;
 mod redis_client;
 mod redis_load;

@@ -32,6 +32,8 @@ enum Benchmark {
     Placement(benches::placement::PlacementArgs),
     /// The database reads of a stampede with and without fill tokens, and the cost of reading a tagged value.
     CacheAside(benches::cache_aside::CacheAsideArgs),
+    /// Strong reads of rarely written keys on nine regions, with and without read leases, compared with etcd.
+    ReadLeases(benches::read_leases::ReadLeasesArgs),
     /// Latency of strong operations with real inter-region delays.
     Wan(wan::WanArgs),
     /// Strong read and write throughput of three daemons, compared with etcd.
@@ -61,6 +63,7 @@ fn measure(setup: &Setup, benchmark: &Benchmark) -> Result<(), Failure> {
         Benchmark::Visible(args) => visible::run(setup, *args),
         Benchmark::Placement(args) => benches::placement::run(setup, *args),
         Benchmark::CacheAside(args) => benches::cache_aside::run(setup, *args),
+        Benchmark::ReadLeases(args) => benches::read_leases::run(setup, *args),
         Benchmark::Wan(args) => wan::run(setup, *args),
         Benchmark::Bare { address } => bare::serve(*address),
         Benchmark::Transfers(args) => transfers::run(setup, *args),
