@@ -343,3 +343,30 @@ fn c9_the_removal_of_a_silent_home_moves_no_slot_until_its_connection_has_ended(
         join(s.at(0, async move |node, _| node.remove_member(home, false).await), check).await.0.expect("it is removed");
     });
 }
+
+/// Its time would decide at the keys' homes what has expired, and would become their versions.
+#[test]
+fn e4_a_daemon_with_a_wrong_clock_coordinates_no_write_at_other_homes() {
+    let plan = Plan { shape: Some(Shape::of(5, 1, false, 1)), cluster_file: CLUSTER_FILE, ..scripted(None) };
+    play(&plan, async |s| {
+        s.settle_with_slots().await;
+        let keys = crate::remote_keys::keys_where(&s, "pair", 8, |replicas| !replicas.contains(&4)).await;
+        for key in &keys {
+            send(&s, 0, PAIR, &format!("SET {key} 5 EX 600")).await;
+        }
+        s.set_clock(4, 3_600_000);
+        s.restart(4, true).await;
+        pause(5_000).await;
+        let increments = Vec::from_iter(keys.iter().map(|key| format!("INCR {key}")));
+        let reply = s.at(4, async move |node, _| Connection::open(&node).transaction(PAIR, &increments).await).await;
+        assert!(reply.to_string().contains("clock"), "{reply}");
+        let pairs = Vec::from_iter(keys.iter().map(|key| format!("{key} 7"))).join(" ");
+        let reply = send(&s, 4, PAIR, &format!("MSETNX {pairs}")).await;
+        assert!(reply.contains("clock"), "{reply}");
+
+        pause(1_000).await;
+        for (daemon, key) in (0..4).cycle().zip(&keys) {
+            assert_eq!(send(&s, daemon, PAIR, &format!("INCR {key}")).await, "6", "at {daemon}");
+        }
+    });
+}

@@ -139,6 +139,9 @@ impl Execution<'_> {
                 KeyPlace::Local | KeyPlace::Unreachable => local.push((&mut key.loaded, effects)),
             }
         }
+        if !remote.is_empty() {
+            path.check_time_for_homes()?;
+        }
         let mut is_partly_applied = strong.iter().any(|(_, effects)| !effects.is_empty());
         let is_conditional = !self.shape.overwrites && !path.local.options.has_planted_bug(Mutation::CommitWithoutCondition);
         if !strong.is_empty() && !Box::pin(path.commit_strong(&mut strong, steps, is_conditional, now_ms, deadline)).await? {

@@ -222,6 +222,9 @@ impl RedisPath {
     async fn run_under_locks(self: &Arc<Self>, batch: &RedisBatch, deadline: Instant) -> Result<Executed, Refusal> {
         let view = self.local.view.load_full();
         let Some(parts) = self.split_by_home(&view, batch) else { return Ok(Executed::Declined) };
+        if batch.commands.iter().any(|command| is_write(command)) {
+            self.check_time_for_homes()?;
+        }
         let router = KeyRouter { path: self, view: &view, database: &batch.database, is_chosen: false };
         let place_of = |home: NodeId| if home == self.local.id() { KeyPlace::Local } else { KeyPlace::Remote(home) };
         let places = BTreeMap::from_iter(parts.iter().flat_map(|(home, part)| part.keys.iter().map(|key| (key, place_of(*home)))));

@@ -151,7 +151,8 @@ impl RedisPath {
         let view = if is_planted { self.local.view.load_full() } else { Arc::clone(&locked.view) };
         let batches = [batch];
         let mut execution = Execution::new(self, &view, &batches, BatchShape::of(&batch.commands, &[]), Role::Home, deadline);
-        execution.fixed_now_ms = Some(now_ms);
+        // The holder may not know yet that its clock is ahead. Its time must not become a version here (E4).
+        execution.fixed_now_ms = Some(now_ms.min(self.now_ms().saturating_add_unsigned(self.local.options.clock.ahead_ms_max)));
         execution.adopt(locked)?;
         execution.run().await
     }

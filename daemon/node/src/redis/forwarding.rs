@@ -58,6 +58,11 @@ pub(super) fn decode_results(results: Vec<EncodedResult>) -> Option<Vec<CommandR
 }
 
 impl RedisPath {
+    /// Fails unless other homes may write as of this daemon's time (E4). Call it before any part of a batch is applied.
+    pub(super) fn check_time_for_homes(&self) -> Result<(), Refusal> {
+        self.local.check_clock().inspect_err(crate::cluster::clock::count_refusal)
+    }
+
     /// Runs at each home the commands that repeat the effects of a batch that ran here.
     pub(super) async fn apply_at_homes(
         self: &Arc<Self>,
