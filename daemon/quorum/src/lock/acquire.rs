@@ -92,6 +92,11 @@ pub async fn acquire_on_time(registers: &impl Registers, options: &LockOptions, 
         Err(NotGranted::Reused) => Err(NotGranted::Reused),
         Err(held @ NotGranted::Held(_)) => Err(held),
         Ok(_) if request.name.is_some() => this.verify().await,
+        // The requests took longer than the TTL, so the lock may have passed on already.
+        Ok(grant) if grant.valid_until_micros <= registers.elapsed_micros() => match this.verify().await {
+            Ok(grant) => Ok(grant),
+            Err(stop) => Err(this.give_up(stop).await),
+        },
         Ok(grant) => Ok(grant),
         Err(stop) => Err(this.give_up(stop).await),
     }
@@ -152,7 +157,7 @@ impl<R: Registers> AcquiringLock<'_, R> {
         }
     }
 
-    /// Confirms the lease by renewing it, because the register may have returned the remembered result of an earlier attempt.
+    /// Confirms the lease by renewing it. It may have lapsed, or be the remembered result of an earlier attempt.
     async fn verify(&self) -> Result<Grant, NotGranted> {
         let lease = (self.session(), self.request.party.ttl_micros);
         let renewed = renew(self.registers, self.options, &self.request.lock, lease, None).await?;

@@ -294,6 +294,24 @@ fn l6_an_evicted_waiter_is_told_that_nothing_happened() {
 }
 
 #[test]
+fn l2_a_lease_that_has_lapsed_during_its_request_is_renewed_before_the_response() {
+    let world = World::without_faults(11, None);
+    let site = world.site();
+    site.delay_requests(2 * TTL_MICROS);
+    let party = Party { session: SessionId(48), owner: Arc::from("a"), ttl_micros: TTL_MICROS };
+    let request = LockRequest { lock: lock(), party, wait_micros: 0, until: WallMicros(site.now().0 + WINDOW_MICROS), name: None };
+    let acquires: Task<'_> = Box::pin(async {
+        let grant = acquire(&site, &options(None), &request).await.expect("the lock is free");
+        assert!(site.elapsed_micros() > TTL_MICROS && grant.valid_until_micros > site.elapsed_micros());
+    });
+    let heals: Task<'_> = Box::pin(async {
+        site.pause(TTL_MICROS).await;
+        site.delay_requests(0);
+    });
+    assert!(world.run(vec![acquires, heals], END));
+}
+
+#[test]
 fn l1_a_retry_with_an_idempotency_key_does_not_regain_a_lost_lock() {
     let world = World::without_faults(8, None);
     let site = world.site();
