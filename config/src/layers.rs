@@ -1,9 +1,10 @@
 //! Layered settings: defaults, then the file, then the environment, then flags. Each layer is validated strictly on its own. The `config`
-//! crate then merges the layers and deserializes the typed settings, with nothing left to coerce.
+//! crate merges the layers and deserializes the typed settings. It keeps each value's layer, which leads to the line in a message.
 
 use std::path::Path;
+use std::sync::Arc;
 
-use config::{Config, ConfigError, Environment, Map, Source};
+use config::{Config, ConfigError, Environment, Map, Source, ValueKind};
 use serde::de::DeserializeOwned;
 
 use crate::key_spec::{KeySpec, env_name};
@@ -17,7 +18,11 @@ const ENV_PREFIX: &str = "ISOCHRONE__";
 
 /// One layer's values, as a source for the `config` crate.
 #[derive(Debug, Clone)]
-struct SettingsLayer(SourceValues);
+struct SettingsLayer {
+    /// Its position among the layers. To the `config` crate, that is the origin of its values.
+    index: usize,
+    values: Arc<SourceValues>,
+}
 
 impl Source for SettingsLayer {
     fn clone_into_box(&self) -> Box<dyn Source + Send + Sync> {
@@ -25,7 +30,8 @@ impl Source for SettingsLayer {
     }
 
     fn collect(&self) -> Result<Map<String, config::Value>, ConfigError> {
-        Ok(self.0.iter().map(|(path, placed)| ((*path).to_owned(), placed.value.to_config())).collect())
+        let origin = self.index.to_string();
+        Ok(self.values.iter().map(|(path, placed)| ((*path).to_owned(), placed.value.to_config(Some(&origin)))).collect())
     }
 }
 
@@ -62,21 +68,43 @@ pub(crate) struct MergedLayers {
     /// The value that won, by key, with its origin.
     pub(crate) values: SourceValues,
     pub(crate) problems: Vec<Problem>,
-    layers: Vec<SourceValues>,
+    config: Result<Config, ConfigError>,
+    placeholders: SourceValues,
     has_syntax_errors: bool,
 }
 
 /// Merges `sources` over the defaults. Later ones take precedence.
 pub(crate) fn merge(schema: &Schema, sources: Vec<ParsedSource>) -> MergedLayers {
-    let mut merged =
-        MergedLayers { values: defaults(schema), problems: Vec::new(), layers: vec![defaults(schema)], has_syntax_errors: false };
+    let mut layers = vec![SettingsLayer { index: 0, values: Arc::new(defaults(schema)) }];
+    let mut problems = Vec::new();
+    let mut has_syntax_errors = false;
     for source in sources {
-        merged.values.extend(source.values.clone());
-        merged.layers.push(source.values);
-        merged.problems.extend(source.problems);
-        merged.has_syntax_errors |= source.has_syntax_errors;
+        layers.push(SettingsLayer { index: layers.len(), values: Arc::new(source.values) });
+        problems.extend(source.problems);
+        has_syntax_errors |= source.has_syntax_errors;
     }
-    merged
+    let config = layers.iter().cloned().fold(Config::builder(), |builder, layer| builder.add_source(layer)).build();
+    let winner = |key: &'static KeySpec| {
+        let merged = key.path.split('.').try_fold(&config.as_ref().ok()?.cache, child)?;
+        Some((key.path, layers.get(layer_of(merged)?)?.values.get(key.path)?.clone()))
+    };
+    let values = schema.keys().filter_map(winner).collect();
+    MergedLayers { values, problems, config, placeholders: SourceValues::new(), has_syntax_errors }
+}
+
+fn child<'a>(parent: &'a config::Value, name: &str) -> Option<&'a config::Value> {
+    match &parent.kind {
+        ValueKind::Table(fields) => fields.get(name),
+        _ => None,
+    }
+}
+
+/// The index of the layer that a merged value comes from. For a table, it is the last layer that set a field.
+fn layer_of(merged: &config::Value) -> Option<usize> {
+    match &merged.kind {
+        ValueKind::Table(fields) => fields.values().filter_map(layer_of).max(),
+        _ => merged.origin()?.parse().ok(),
+    }
 }
 
 impl MergedLayers {
@@ -128,13 +156,12 @@ impl MergedLayers {
     fn use_placeholder(&mut self, key: &'static KeySpec) {
         let Some(value) = from_text(&key.kind, key.example, Path::new("")) else { return };
         let placed = SourcedValue { value, origin: Origin::Default };
-        self.layers.push(SourceValues::from([(key.path, placed)]));
+        self.placeholders.insert(key.path, placed);
     }
 
     /// Deserializes the typed settings.
     pub(crate) fn deserialize<T: DeserializeOwned>(&mut self) -> Option<T> {
-        let layers = self.layers.iter().fold(Config::builder(), |builder, layer| builder.add_source(SettingsLayer(layer.clone())));
-        match layers.build().and_then(Config::try_deserialize) {
+        match self.try_deserialize() {
             Ok(settings) => Some(settings),
             Err(error) => {
                 let fault = Fault::Rule(format!("invalid settings: {error}"));
@@ -142,5 +169,12 @@ impl MergedLayers {
                 None
             }
         }
+    }
+
+    fn try_deserialize<T: DeserializeOwned>(&self) -> Result<T, String> {
+        let merged = self.config.as_ref().map_err(ToString::to_string)?.clone();
+        let placeholders = SettingsLayer { index: 0, values: Arc::new(self.placeholders.clone()) };
+        let config = Config::builder().add_source(placeholders).add_source(merged).build();
+        config.and_then(Config::try_deserialize).map_err(|error| error.to_string())
     }
 }

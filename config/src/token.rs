@@ -206,7 +206,7 @@ impl TryFrom<RawToken> for Token {
 
 /// The grants in the field `rights` of a table.
 pub(crate) fn grants_of(row: &crate::value::Row) -> Result<Vec<Grant>, String> {
-    let written = row.fields.get("rights").map(|field| field.value.to_config().try_deserialize()).transpose();
+    let written = row.fields.get("rights").map(|field| field.value.to_config(None).try_deserialize()).transpose();
     grants(row.text("name").unwrap_or_default(), written.map_err(|error| error.to_string())?.unwrap_or_default())
 }
 

@@ -110,24 +110,25 @@ impl Value {
         }
     }
 
-    /// The value for `serde`, through the `config` crate.
-    pub(crate) fn to_config(&self) -> config::Value {
-        match self {
-            Self::Bool(truth) => config::Value::from(*truth),
-            Self::Integer(number) => config::Value::from(*number),
-            Self::Number(number) => config::Value::from(*number),
-            Self::Text(text) | Self::Secret(Secret(text)) => config::Value::from(text.as_str()),
-            Self::List(items) => config::Value::from(items.iter().map(|item| item.value.to_config()).collect::<Vec<_>>()),
-            Self::Table(row) => row.to_config(),
-            Self::Tables(rows) => config::Value::from(rows.iter().map(Row::to_config).collect::<Vec<_>>()),
-        }
+    /// The value for `serde`, through the `config` crate. `origin` names its layer.
+    pub(crate) fn to_config(&self, origin: Option<&String>) -> config::Value {
+        let kind: config::ValueKind = match self {
+            Self::Bool(truth) => (*truth).into(),
+            Self::Integer(number) => (*number).into(),
+            Self::Number(number) => (*number).into(),
+            Self::Text(text) | Self::Secret(Secret(text)) => text.as_str().into(),
+            Self::List(items) => Vec::from_iter(items.iter().map(|item| item.value.to_config(origin))).into(),
+            Self::Table(row) => return row.to_config(origin),
+            Self::Tables(rows) => Vec::from_iter(rows.iter().map(|row| row.to_config(origin))).into(),
+        };
+        config::Value::new(origin, kind)
     }
 }
 
 impl Row {
-    fn to_config(&self) -> config::Value {
-        let fields = self.fields.iter().map(|(name, field)| (name.clone(), field.value.to_config()));
-        config::Value::from(fields.collect::<config::Map<String, config::Value>>())
+    fn to_config(&self, origin: Option<&String>) -> config::Value {
+        let fields = self.fields.iter().map(|(name, field)| (name.clone(), field.value.to_config(origin)));
+        config::Value::new(origin, fields.collect::<config::Map<String, config::Value>>())
     }
 
     /// The text of that field, secret or not, if it has one.
