@@ -217,7 +217,7 @@ impl ClusterSpec {
         self.removed_namespaces.as_ref().unwrap_or(&NONE)
     }
 
-    /// Whether the file has the setting `removed_namespaces`, even an empty one. Older releases cannot read such a file.
+    /// Whether the file has the setting `removed_namespaces`, even an empty one.
     #[must_use]
     pub const fn has_removed_namespaces(&self) -> bool {
         self.removed_namespaces.is_some()

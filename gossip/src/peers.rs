@@ -31,7 +31,7 @@ use crate::PeerIdentity;
 use crate::health::{CallOutcome, LinkMonitors, LinkState, PathSample};
 use crate::membership::identity::{Address, InvalidAddress, PoolIdentity};
 use crate::membership::view::MemberView;
-use crate::membership::wire::{GossipMessage, MalformedDatagram, ParsedDatagram, RoundTripRow, message_datagram, pages};
+use crate::membership::wire::{GossipMessage, MalformedDatagram, ParsedDatagram, PoolScope, RoundTripRow, message_datagram, pages};
 use crate::membership::{MembershipOptions, SwimMembership};
 use crate::round_trips::{MeasuredRoundTrips, RegionMatrix, differs_by};
 use crate::tuning::MeshTuning;
@@ -224,7 +224,7 @@ impl PeerTracker {
     /// [`MalformedDatagram`] if the peer sent an invalid datagram. It is discarded.
     pub(crate) fn datagram(&mut self, now: Duration, wall: WallMicros, from: NodeId, bytes: &[u8]) -> Result<(), MalformedDatagram> {
         match ParsedDatagram::decode(bytes)? {
-            ParsedDatagram::Pool(scope, data) => self.membership.pool_datagram(now, from, scope, data),
+            ParsedDatagram::Pool(data) => self.membership.pool_datagram(now, from, data),
             ParsedDatagram::Message(message) => self.message(now, wall, from, message, bytes),
         }
     }
@@ -243,7 +243,8 @@ impl PeerTracker {
             GossipMessage::Row(row) => self.row(now, from, row, bytes),
             GossipMessage::Beat(beat) => self.links.on_heartbeat(now, wall, from, &beat, self.round_trips.min(from)),
             GossipMessage::Ask => self.membership.send_member_list(now, from),
-            GossipMessage::Suspected { scope, identity, swim } => self.membership.suspected(now, from, scope, &identity, swim),
+            GossipMessage::Suspected { scope: PoolScope::Local, identity, swim } => self.membership.suspected(now, from, &identity, swim),
+            GossipMessage::Suspected { scope: PoolScope::Wide, .. } => {}
             GossipMessage::Sparse => self.adopt_from_peer(now, &MeshTuning::SPARSE),
             GossipMessage::Digest(digest) => self.membership.digest(now, from, digest),
             GossipMessage::Repair(known) => self.membership.repair(from, known),

@@ -12,9 +12,11 @@ fn m3_greetings_headers_and_datagrams_keep_their_bytes() {
     let served = || recorded().filter(|stream| matches!(stream.kind, StreamKind::Call(_) | StreamKind::Channel(_)));
     let (mut messages, mut headers, mut updates) = (Vec::new(), Vec::new(), Vec::new());
     for datagram in of(StreamKind::Datagram) {
-        match ParsedDatagram::decode(datagram).expect("a release's datagram") {
+        // Kind 2 is the pool between regions of 0.4.0 and earlier. Its bytes are those of a region's pool, which no recording has.
+        let parsed = if datagram[0] == 2 { Ok(ParsedDatagram::Pool(&datagram[1..])) } else { ParsedDatagram::decode(datagram) };
+        match parsed.expect("a release's datagram") {
             ParsedDatagram::Message(_) => messages.push(&datagram[1..]),
-            ParsedDatagram::Pool(_, mut rest) => {
+            ParsedDatagram::Pool(mut rest) => {
                 headers.push(take::<foca::Header<PoolIdentity>>(&mut rest));
                 let Some((count, mut rest)) = rest.split_first_chunk() else { continue };
                 updates.extend((0..u16::from_be_bytes(*count)).map(|_| take::<foca::Member<PoolIdentity>>(&mut rest)));

@@ -26,7 +26,7 @@ struct RollArgs {
     /// The number of requests to serve with each mix of versions.
     #[arg(long, default_value_t = 300)]
     requests: usize,
-    /// Roll seven proxies in this mesh instead, and check their purges. The release must be 0.4.0 or later.
+    /// Roll seven proxies in this mesh instead, and check their purges.
     #[arg(long, value_name = "MESH", value_parser = ["full", "sparse"], conflicts_with_all = ["record", "requests"])]
     proxies: Option<String>,
     /// Do not roll: record the release's messages and a data directory into tests/releases.

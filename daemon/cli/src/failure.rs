@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::args::OutputFormat;
-use super::output::tell;
+use super::output::print_notice;
 
 /// Exit codes. They are a stable interface, listed in `isochrone --help`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,8 +111,8 @@ impl CommandFailure {
             return;
         }
         match format {
-            OutputFormat::Text => tell(&format!("error: {self}")),
-            OutputFormat::Json => tell(&self.json().to_string()),
+            OutputFormat::Text => print_notice(&format!("error: {self}")),
+            OutputFormat::Json => print_notice(&self.json().to_string()),
         }
     }
 

@@ -14,7 +14,7 @@ use super::client::{ApiRequest, DaemonClient};
 use super::cluster::admin;
 use super::failure::{CommandFailure, ExitReason};
 use super::node_id_prefix::NodeIdPrefix;
-use super::output::{cell, show, tell};
+use super::output::{cell, print_notice, show};
 use super::recover::confirm;
 use super::renewal::warn_if_no_signer_stays;
 use super::units;
@@ -160,11 +160,7 @@ impl DepartureFollower {
 
     async fn departure_request(&self, method: Method, node: NodeId) -> Result<DepartureProgress, CommandFailure> {
         let response = self.client.json(&ApiRequest::new(method, format!("/v1/admin/departures/{node}"))).await.map_err(|failure| {
-            match failure.kind() {
-                Some("no-such-route" | "not-built") => failure.advise("Use `isochrone members remove` for a daemon of an earlier release."),
-                _ if is_retryable(&failure) => failure.advise("Retry. If the member is gone, use `isochrone members remove`."),
-                _ => failure,
-            }
+            if is_retryable(&failure) { failure.advise("Retry. If the member is gone, use `isochrone members remove`.") } else { failure }
         })?;
         serde_json::from_value(response).map_err(|error| CommandFailure::failed("invalid response from the daemon", error.to_string()))
     }
@@ -180,7 +176,7 @@ impl DepartureFollower {
                 .advise("The operation continues. Run this command again to follow it."));
         }
         if progress != self.last_printed && self.format == OutputFormat::Text {
-            tell(&progress);
+            print_notice(&progress);
         }
         self.last_printed = progress;
         sleep(POLL_INTERVAL).await;

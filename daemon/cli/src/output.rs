@@ -18,7 +18,7 @@ pub(crate) fn line(text: &str) -> io::Result<()> {
 }
 
 /// Writes a diagnostic line to stderr. Write errors are ignored.
-pub(crate) fn tell(text: &str) {
+pub(crate) fn print_notice(text: &str) {
     let _ = io::stderr().lock().write_all(format!("{text}\n").as_bytes());
 }
 

@@ -17,7 +17,7 @@ use super::args::{AdminAccess, OutputFormat};
 use super::certs::{date, read_ca};
 use super::client::{ApiRequest, DaemonClient, RequestPayload, RetryPatience};
 use super::failure::{CommandFailure, ExitReason};
-use super::output::{show, tell};
+use super::output::{print_notice, show};
 use super::{units, wall_now};
 
 const PATH: &str = "/v1/admin/renewal";
@@ -87,7 +87,7 @@ pub(super) async fn warn_if_no_signer_stays(client: &DaemonClient, leaving: Node
     let staying = daemons.into_iter().flatten().filter(|daemon| daemon.node != leaving.to_string());
     let states = staying.map(|daemon| daemon.report.map(|report| report.brief.signing).unwrap_or_default());
     if let Some(fault) = MemberSigners(states.collect()).fault() {
-        tell(&format!("warning: without {leaving}, {fault}"));
+        print_notice(&format!("warning: without {leaving}, {fault}"));
     }
 }
 

@@ -17,7 +17,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
 use super::args::ServeArgs;
 use super::config::{ensure_exists, environment, invalid};
 use super::failure::{CommandFailure, ExitReason};
-use super::output::tell;
+use super::output::print_notice;
 use super::supervisor;
 
 /// How long the daemon may drain after its stdin closes, before it exits regardless.
@@ -90,7 +90,7 @@ fn return_freed_memory_promptly() {
     let Ok(program) = std::env::current_exe() else { return };
     let mut arguments = std::env::args_os();
     let error = Command::new(program).arg0(arguments.next().unwrap_or_default()).args(arguments).env(VARIABLE, "10").exec();
-    tell(&format!("cannot set {VARIABLE}=10, so the daemon may exceed its memory limit: {error}"));
+    print_notice(&format!("cannot set {VARIABLE}=10, so the daemon may exceed its memory limit: {error}"));
 }
 
 /// Raises the soft limit on open files, often 1,024, to the hard limit. Every client connection takes a descriptor.
@@ -99,7 +99,7 @@ fn raise_open_files() {
     if limit.current != limit.maximum
         && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })
     {
-        tell(&format!("cannot raise the limit on open files from {:?}: {error}", limit.current));
+        print_notice(&format!("cannot raise the limit on open files from {:?}: {error}", limit.current));
     }
 }
 
@@ -111,7 +111,7 @@ fn restrict_store_permissions(data_dir: &Path) {
         let mode = metadata.permissions().mode();
         // If this fails, another user owns the file, and its mode is their choice.
         if mode & 0o007 != 0 && std::fs::set_permissions(file.path(), Permissions::from_mode(mode & !0o007)).is_ok() {
-            tell(&format!("{} was world-readable; its permissions are now restricted", file.path().display()));
+            print_notice(&format!("{} was world-readable; its permissions are now restricted", file.path().display()));
         }
     }
 }

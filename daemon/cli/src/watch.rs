@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use super::args::{OutputFormat, WatchArgs};
 use super::client::{ApiRequest, DaemonClient};
 use super::failure::{CommandFailure, ExitReason};
-use super::output::{cell, show_streamed, tell};
+use super::output::{cell, print_notice, show_streamed};
 
 /// The line length limit of an event. It fits the largest value that a daemon can accept, in its longest encoding.
 const LINE_BYTES_MAX: usize = 2 << 30;
@@ -105,7 +105,7 @@ pub(crate) async fn watch(args: &WatchArgs, format: OutputFormat) -> Result<(), 
                     return Err(failure);
                 }
                 if failed == clients.len() {
-                    tell(&format!("{failure}\nRetrying; the watch will resume where it stopped."));
+                    print_notice(&format!("{failure}\nRetrying; the watch will resume where it stopped."));
                 }
                 if failed >= clients.len() {
                     tokio::time::sleep(backoff.next_pause()).await;

@@ -249,7 +249,6 @@ impl isochrone_command::RedisBackend for Node {
     fn evicts_only_expiring(&self, database: &RedisDatabase) -> bool {
         let local = &self.components.local;
         local.view.load().spec.cache_settings(&database.namespace).evicts_only_expiring
-            && self.components.membership.formats.has_cache_files()
     }
 
     fn channels(&self) -> &Channels {

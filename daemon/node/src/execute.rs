@@ -43,9 +43,7 @@ impl NodeComponents {
             self.check_is_in_cluster()?;
             let view = self.local.view.load_full();
             // A long key does not fit in a URL. As a cursor, its start stands for all keys that begin with that.
-            if let Some(after) = command.after.as_ref().filter(|after| after.as_bytes().len() == Key::BYTES_MAX)
-                && self.local.has_format(crate::cluster::format::REDIS_LISTS)
-            {
+            if let Some(after) = command.after.as_ref().filter(|after| after.as_bytes().len() == Key::BYTES_MAX) {
                 let mut last = after.as_bytes().to_vec();
                 last.resize(Key::LONG_BYTES_MAX, u8::MAX);
                 command.after = Key::long(&last).ok();

@@ -79,7 +79,7 @@ impl Service for PeerRouter {
         }
         if service == wire::RENEW {
             let (components, from) = (self.components(), from.clone());
-            return Box::pin(async move { crate::admin::lifecycle::renewal(&components?.membership).answer(&from, &body).await });
+            return Box::pin(async move { crate::admin::lifecycle::renewal(&components?.membership).serve_renewal(&from, &body).await });
         }
         if service == wire::RENEW_HTTPS {
             let components = self.components();

@@ -132,7 +132,7 @@ impl Node {
     ) -> Result<Self, StartError> {
         let clock = parts.hooks.clock.take().unwrap_or_else(|| SteadyClock::new(parts.environment.wall));
         parts.environment.wall = clock.wall();
-        let formats = FormatGate::load(&parts.store, &parts.environment.wall, &parts.options)?;
+        let formats = FormatGate::load(&parts.store, &parts.environment.wall, &parts.options).await?;
         let cache_host = NodeCacheHost::default();
         let progress = CacheProgress::load(&parts.store, &cache_host).await?;
         let stored = identity::load(&parts.store, parts.identity.node, parts.environment.seed).await?;
@@ -417,7 +417,7 @@ fn observe_commits(components: &Arc<NodeComponents>) {
     components.store.observe(Arc::new(move |changed| {
         if let Some(components) = weak.upgrade() {
             components.reads.committed(changed);
-            components.watching.note_commit(changed);
+            components.watching.record_commit(changed);
         }
     }));
     let watching = Arc::downgrade(&components.watching);
@@ -425,7 +425,7 @@ fn observe_commits(components: &Arc<NodeComponents>) {
         components.watching.local.options.clock.ahead_ms_max,
         Arc::new(move |expired| {
             if let Some(watching) = watching.upgrade() {
-                watching.note_evicted_expired(expired);
+                watching.record_evicted_expired(expired);
             }
         }),
     );
@@ -436,7 +436,7 @@ fn host_cache(components: &NodeComponents) {
     let watching = Arc::downgrade(&components.watching);
     let notify_watches = move |keys: &[isochrone_store::Changed]| {
         if let Some(watching) = watching.upgrade() {
-            watching.note_evicted(keys);
+            watching.record_evicted(keys);
         }
     };
     components.operations.recovery.host.set_node(&components.states, Arc::new(notify_watches));

@@ -33,7 +33,6 @@ pub(crate) mod reachability;
 mod tests;
 pub(crate) mod timing;
 pub(crate) mod view;
-mod wide_pool;
 pub(crate) mod wire;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -51,8 +50,8 @@ use self::identity::{Address, PoolIdentity};
 use self::local_health::{LAG_ALLOWED, LocalHealth};
 use self::pool::{PoolEvent, SwimPool};
 use self::reachability::{PublisherReports, RegionReachability};
-use self::timing::{PoolScope, p99};
-use self::wire::{GossipMessage, MalformedDatagram, MessageStamp, MessageVersion, ReachReport, message_datagram, pool_datagram};
+use self::timing::p99;
+use self::wire::{GossipMessage, MalformedDatagram, MessageStamp, MessageVersion, PoolScope, ReachReport, message_datagram, pool_datagram};
 use crate::peers::Liveness;
 use crate::tuning::MeshTuning;
 
@@ -92,8 +91,6 @@ pub(crate) struct SwimMembership {
     /// When this node last became a publisher.
     elected_at: Duration,
     local: SwimPool,
-    /// Exists once a daemon of an earlier release has addressed it ([`wide_pool`]).
-    wide: Option<SwimPool>,
     directory: NodeDirectory,
     /// The reports of this region's publishers, and those of other regions'.
     reports: PublisherReports,
@@ -123,7 +120,7 @@ pub(crate) struct SwimMembership {
 impl SwimMembership {
     pub(crate) fn new(options: MembershipOptions, now: Duration) -> Self {
         let mut rng = StdRng::seed_from_u64(options.seed);
-        let local = SwimPool::new(PoolScope::Local, options.me.clone(), options.datagram_bytes_max.saturating_sub(1), rng.random());
+        let local = SwimPool::new(options.me.clone(), options.datagram_bytes_max.saturating_sub(1), rng.random());
         let directory = NodeDirectory::new(options.members_max);
         let due = TaskSchedule { maintenance: now, expire: now, report: now, request_members: now };
         let mut membership = Self {
@@ -135,7 +132,6 @@ impl SwimMembership {
             is_publisher: false,
             elected_at: now,
             local,
-            wide: None,
             directory,
             reports: PublisherReports::default(),
             remote_reports: PublisherReports::default(),
@@ -267,7 +263,7 @@ impl SwimMembership {
     /// Collects the pool's datagrams and events, and re-evaluates whether this node is a publisher.
     pub(crate) fn process_pool_output(&mut self, now: Duration) {
         while let Some((to, data)) = self.local.poll_send() {
-            self.sends.push_back((to, pool_datagram(PoolScope::Local, &data)));
+            self.sends.push_back((to, pool_datagram(&data)));
         }
         while let Some(event) = self.local.poll_event() {
             self.changed = true;
@@ -384,15 +380,12 @@ impl SwimMembership {
 
     // ---- Datagrams.
 
-    /// Handles a datagram for one of the pools.
-    pub(crate) fn pool_datagram(&mut self, now: Duration, from: NodeId, scope: PoolScope, data: &[u8]) -> Result<(), MalformedDatagram> {
+    /// Handles a datagram for the region's pool.
+    pub(crate) fn pool_datagram(&mut self, now: Duration, from: NodeId, data: &[u8]) -> Result<(), MalformedDatagram> {
         if self.has_left || self.forgotten.contains(&from) {
             return Ok(());
         }
-        let result = match scope {
-            PoolScope::Local => self.local.datagram(now, from, &self.options.me.region, data, &mut self.health),
-            PoolScope::Wide => self.wide_pool_datagram(now, from, data),
-        };
+        let result = self.local.datagram(now, from, &self.options.me.region, data, &mut self.health);
         self.process_pool_output(now);
         result
     }
@@ -487,15 +480,12 @@ impl SwimMembership {
         }
     }
 
-    /// Handles a notification that this node is suspected in the pool `scope`.
-    pub(crate) fn suspected(&mut self, now: Duration, from: NodeId, scope: PoolScope, identity: &PoolIdentity, swim: u16) {
+    /// Handles a notification that this node is suspected in its region's pool.
+    pub(crate) fn suspected(&mut self, now: Duration, from: NodeId, identity: &PoolIdentity, swim: u16) {
         if self.has_left {
             return;
         }
-        match scope {
-            PoolScope::Local => self.local.suspected(now, from, identity, swim, &mut self.health),
-            PoolScope::Wide => self.suspected_in_wide_pool(now, from, identity, swim),
-        }
+        self.local.suspected(now, from, identity, swim, &mut self.health);
         self.process_pool_output(now);
     }
 

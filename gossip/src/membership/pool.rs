@@ -20,7 +20,7 @@ use rand::rngs::StdRng;
 
 use super::identity::PoolIdentity;
 use super::local_health::{DEFERRALS_MAX, IGNORED_FAILURES_MAX, LocalHealth};
-use super::timing::{PoolScope, PoolTiming, transmissions};
+use super::timing::{PoolTiming, transmissions};
 use super::wire::MalformedDatagram;
 use crate::peers::Liveness;
 use crate::tuning::MeshTuning;
@@ -75,7 +75,6 @@ pub(crate) enum PoolEvent {
 
 /// One SWIM pool.
 pub(crate) struct SwimPool {
-    scope: PoolScope,
     foca: Foca<PoolIdentity, PostcardCodec, StdRng, NoCustomBroadcast>,
     config: foca::Config,
     timing: PoolTiming,
@@ -94,11 +93,10 @@ pub(crate) struct SwimPool {
 }
 
 impl SwimPool {
-    pub(crate) fn new(scope: PoolScope, identity: PoolIdentity, datagram_bytes_max: usize, seed: u64) -> Self {
+    pub(crate) fn new(identity: PoolIdentity, datagram_bytes_max: usize, seed: u64) -> Self {
         let timing = PoolTiming::of(&MeshTuning::FULL, None);
         let config = foca_config(datagram_bytes_max);
         Self {
-            scope,
             foca: Foca::new(identity, config.clone(), StdRng::seed_from_u64(seed), PostcardCodec),
             config,
             timing,
@@ -156,12 +154,6 @@ impl SwimPool {
     /// Postpones every timer, so that a stall of this process does not count against other members.
     pub(crate) fn shift(&mut self, by: Duration) {
         self.timers = std::mem::take(&mut self.timers).into_iter().map(|((due, number), timer)| ((due + by, number), timer)).collect();
-    }
-
-    /// For a pool that only responds.
-    pub(crate) fn discard_timers_and_events(&mut self) {
-        self.timers.clear();
-        self.events.clear();
     }
 
     pub(crate) fn poll_send(&mut self) -> Option<(NodeId, Bytes)> {
@@ -263,7 +255,7 @@ impl SwimPool {
         if header.src.node != from {
             return Err(MalformedDatagram::NotFromSender);
         }
-        let local = |id: &PoolIdentity| self.scope == PoolScope::Wide || id.region == *region;
+        let local = |id: &PoolIdentity| id.region == *region;
         let mut fits = local(&header.src);
         if let Some((count, mut rest)) = data.split_first_chunk::<2>().filter(|_| header.message != Message::Broadcast) {
             for _ in 0..u16::from_be_bytes(*count) {
@@ -356,7 +348,7 @@ impl SwimPool {
     /// Processes the timers, datagrams and notifications that foca has requested.
     fn process_actions(&mut self, now: Duration, result: Result<(), foca::Error>, health: &mut LocalHealth) {
         if let Err(error) = result {
-            tracing::debug!(scope = ?self.scope, %error, "SWIM pool returned an error");
+            tracing::debug!(%error, "SWIM pool returned an error");
         }
         while let Some(timer) = self.actions.timers.pop_front() {
             if let Timer::ProbeRandomMember(token) = timer {

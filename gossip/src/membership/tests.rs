@@ -18,7 +18,7 @@ fn identity(node: u128) -> PoolIdentity {
 
 /// A pool with `members` members that never respond.
 fn unresponsive_pool(members: u128, health: &mut LocalHealth) -> SwimPool {
-    let mut pool = SwimPool::new(PoolScope::Local, identity(100), 1000, 1);
+    let mut pool = SwimPool::new(identity(100), 1000, 1);
     (1..=members).for_each(|node| pool.saw_alive(Duration::ZERO, identity(node), health));
     pool
 }
@@ -88,7 +88,7 @@ fn membership(node: u128, publishers: usize) -> SwimMembership {
 
 fn pings(membership: &mut SwimMembership) -> usize {
     let is_ping = |(_, bytes): &(NodeId, Bytes)| match ParsedDatagram::decode(bytes) {
-        Ok(ParsedDatagram::Pool(_, data)) => {
+        Ok(ParsedDatagram::Pool(data)) => {
             let header: Header<PoolIdentity> = PostcardCodec.decode_header(data).expect("our own");
             matches!(header.message, SwimMessage::Ping(_))
         }
@@ -105,40 +105,6 @@ fn m5_a_stall_does_not_make_a_probe_due() {
     assert!(late.timeout(ms(10_000)).is_some_and(|lag| lag > ms(9000)));
     assert_eq!(pings(&mut late), 0, "the stall must postpone the first probe");
     assert!(late.local_health_score() > 0);
-}
-
-#[test]
-fn m5_an_earlier_release_finds_this_node_alive_in_its_wide_pool_and_gets_no_probes() {
-    let mut member = membership(9, 1);
-    let mut health = LocalHealth::default();
-    let far = PoolIdentity { region: Region::new("us-east").expect("a name"), ..identity(50) };
-    let mut old = SwimPool::new(PoolScope::Wide, far.clone(), 1000, 1);
-    // Runs both for 20 s. Returns how many datagrams the member has sent in the wide pool, and how the old daemon sees it.
-    let mut run_from = |start_ms: u64, is_connected: bool| {
-        let mut sent = 0;
-        for now in (start_ms..start_ms + 20_000).step_by(50).map(ms) {
-            if !old.is_active(NodeId(9)) {
-                old.announce(now, identity(9), &mut health);
-            }
-            old.timeout(now, &mut health);
-            while let Some((_, data)) = old.poll_send() {
-                if is_connected {
-                    member.pool_datagram(now, far.node, PoolScope::Wide, &data).expect("valid");
-                }
-            }
-            member.timeout(now);
-            while let Some((_, bytes)) = member.poll_send() {
-                if let Ok(ParsedDatagram::Pool(PoolScope::Wide, data)) = ParsedDatagram::decode(&bytes) {
-                    old.datagram(now, NodeId(9), &far.region, data, &mut health).expect("valid");
-                    sent += 1;
-                }
-            }
-        }
-        (sent, old.members().map(|member| (member.state(), member.id().rejoins)).collect::<Vec<_>>())
-    };
-    assert_eq!(run_from(0, true).1, [(State::Alive, 0)]);
-    assert_eq!(run_from(20_000, false), (0, vec![(State::Down, 0)]));
-    assert_eq!(run_from(40_000, true).1, [(State::Alive, 1)]);
 }
 
 #[test]
@@ -233,7 +199,7 @@ fn m5_a_member_that_missed_an_earlier_refutation_gets_it_directly() {
     suspect.suspected(ms(10), NodeId(2), &identity(100), 0, &mut health);
     while suspect.poll_send().is_some() {}
     // Member 1 has restarted since, and knows the suspect with its first number.
-    let (mut prober, mut health) = (SwimPool::new(PoolScope::Local, identity(1), 1000, 1), LocalHealth::default());
+    let (mut prober, mut health) = (SwimPool::new(identity(1), 1000, 1), LocalHealth::default());
     prober.saw_alive(Duration::ZERO, identity(100), &mut health);
     run(&mut prober, PoolTiming::of(&MeshTuning::FULL, None).probe_period * 2, &mut health);
     assert_eq!(prober.suspects(), [(identity(100), 0)]);

@@ -10,18 +10,7 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use crate::tuning::MeshTuning;
-
-/// The kind of a pool.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum PoolScope {
-    /// All members of one region.
-    Local,
-    /// The pool between regions that earlier releases have (see `wide_pool`).
-    Wide,
-}
 
 /// The timeout of a direct probe before the first measurement, and its bounds.
 const PROBE_ASSUMED: Duration = Duration::from_millis(300);

@@ -7,11 +7,10 @@ use serde::{Deserialize, Serialize};
 use super::directory::MemberRecord;
 use super::identity::PoolIdentity;
 use super::reachability::RegionReachability;
-use super::timing::PoolScope;
 use crate::health::Heartbeat;
 
 const LOCAL_POOL: u8 = 1;
-const WIDE_POOL: u8 = 2;
+// Kind 2 was the pool between regions of 0.4.0 and earlier. Do not reuse it.
 const MESSAGE: u8 = 3;
 
 /// The bytes reserved for a page's header: kinds, author, edition, a region name and counts.
@@ -67,6 +66,15 @@ pub(crate) struct RoundTripRow {
     pub(crate) cells: Vec<(Region, u32)>,
 }
 
+/// The pool of a suspicion.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum PoolScope {
+    /// All members of one region.
+    Local,
+    /// The pool between regions of 0.4.0 and earlier. It is ignored.
+    Wide,
+}
+
 /// The messages that are not part of foca's protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum GossipMessage {
@@ -84,7 +92,7 @@ pub(crate) enum GossipMessage {
     Leave(MemberRecord),
     /// The receiver is suspected in a pool, at this identity and SWIM incarnation number.
     Suspected { scope: PoolScope, identity: PoolIdentity, swim: u16 },
-    /// The sender's mesh is sparse (M16). Releases before 0.4.0 discard this and the later messages.
+    /// The sender's mesh is sparse (M16).
     Sparse,
     /// A publisher's digest of the active members: of its region if the receiver is in another one, and otherwise of all other regions.
     Digest(u32),
@@ -94,7 +102,7 @@ pub(crate) enum GossipMessage {
 
 /// A decoded datagram.
 pub(crate) enum ParsedDatagram<'a> {
-    Pool(PoolScope, &'a [u8]),
+    Pool(&'a [u8]),
     Message(GossipMessage),
 }
 
@@ -102,8 +110,7 @@ impl<'a> ParsedDatagram<'a> {
     /// Decodes a datagram from a peer.
     pub(crate) fn decode(bytes: &'a [u8]) -> Result<Self, MalformedDatagram> {
         match bytes.split_first() {
-            Some((&LOCAL_POOL, rest)) => Ok(Self::Pool(PoolScope::Local, rest)),
-            Some((&WIDE_POOL, rest)) => Ok(Self::Pool(PoolScope::Wide, rest)),
+            Some((&LOCAL_POOL, rest)) => Ok(Self::Pool(rest)),
             Some((&MESSAGE, rest)) => match postcard::take_from_bytes(rest) {
                 Ok((message, [])) => Ok(Self::Message(message)),
                 _ => Err(MalformedDatagram::Bytes("message")),
@@ -114,12 +121,8 @@ impl<'a> ParsedDatagram<'a> {
 }
 
 /// Wraps foca's bytes in a datagram.
-pub(crate) fn pool_datagram(scope: PoolScope, data: &[u8]) -> Bytes {
-    let kind = match scope {
-        PoolScope::Local => LOCAL_POOL,
-        PoolScope::Wide => WIDE_POOL,
-    };
-    tagged(kind, data)
+pub(crate) fn pool_datagram(data: &[u8]) -> Bytes {
+    tagged(LOCAL_POOL, data)
 }
 
 /// Encodes a message as a datagram. Encoding plain values into a `Vec` cannot fail.

@@ -1,10 +1,15 @@
 //! Runs the current build on the recorded data and traffic of releases. `cargo roll` runs the releases themselves.
 
 use std::process::Command;
+use std::sync::Arc;
 
+use isochrone_ident::{Hlc, Key, Kind, Namespace, Version, WallMicros};
 use isochrone_pins::StreamKind::{Call, Channel};
 use isochrone_pins::{releases, releases_dir};
-use serde_json::json;
+use isochrone_placement::slot_of;
+use isochrone_replica::{Live, Record};
+use isochrone_store::internal::ReplicaStore;
+use isochrone_store::{Driver, Medium, Placed, Store, StoreOptions, Write, WriteSet};
 use tests::process::{Authority, Daemon, Spec, binary, until};
 use tests::upgrade::client::{TokenRequest, look, token_settings};
 use tests::upgrade::retries::FirstAttempts;
@@ -93,24 +98,6 @@ fn a_new_cluster_has_nothing_to_finish() {
 }
 
 #[test]
-fn a_large_set_is_stored_by_element_only_after_the_finish() {
-    let daemon = on_first_release(&Authority::new());
-    // Counts how often a member from the middle of a set appears in the file after many updates of the set.
-    let copies = |set: &str| {
-        let (mark, filler) = (format!("the-middle-of-{set}"), (0..250).map(|number| number.to_string()).collect::<String>());
-        let add = |members: &[String]| TokenRequest::new(format!("POST /v1/sets/data/{set}"), json!({"add": members})).succeed(daemon.http);
-        add(&["a", "b", &mark, "u", "v"].map(|name| format!("{name}{filler}")));
-        (0..40).for_each(|number| drop(add(&[format!("z{number}")])));
-        let found = Command::new("grep").args(["-aoF", &mark]).arg(daemon.dir.path().join("data/data.redb")).output().expect("runs");
-        found.stdout.len() / (mark.len() + 1)
-    };
-    let before = copies("early");
-    assert!(upgrade(&daemon, "finish").0);
-    let after = copies("late");
-    assert!(before > 2 * after, "the set was logged whole {before} times before the finish, and {after} times after it");
-}
-
-#[test]
 fn tokens_and_invalidations_begin_with_the_finish() {
     let daemon = on_first_release(&Authority::new());
     let send = |line: &str| TokenRequest::new(line, "").send(daemon.http).expect("a response");
@@ -130,17 +117,42 @@ fn tokens_and_invalidations_begin_with_the_finish() {
 }
 
 #[test]
-fn evictable_keys_move_to_cache_files_only_after_the_finish_and_survive_a_kill_meanwhile() {
-    let mut daemon = on_first_release(&Authority::new());
-    let cache_files = daemon.dir.path().join("data/data.redb-cache");
-    for number in 0..200 {
-        TokenRequest::new(format!("PUT /v1/kv/cache/entry-{number}"), number).succeed(daemon.http);
+fn the_data_of_every_release_is_served_at_the_format_of_0_5_0_until_the_finish() {
+    for release in releases() {
+        let mut daemon = record::unpack(&Authority::new(), &release);
+        fleet::run(&mut daemon, &binary());
+        assert_eq!(daemon.metric("isochrone_node_cluster_format"), 7.0, "{}", release.display());
+        restart(&mut daemon);
+        record::compare_answers(&daemon, &release);
     }
-    TokenRequest::new("PUT /v1/kv/data/syncs-the-others", 1).succeed(daemon.http);
+}
+
+/// Writes `entry-0` and so on into the tables, where 0.4.0 and earlier kept evictable keys.
+#[tokio::main]
+async fn write_evictable_keys_into_tables(daemon: &Daemon, count: usize) {
+    let options = StoreOptions::new(Driver::Thread, Arc::new(|| WallMicros(0)), Arc::new(|error| panic!("{error}")));
+    let store = Store::open(Medium::File(daemon.dir.path().join("data/data.redb")), options).expect("opens");
+    store.allow_cache_files(false);
+    let ns = Namespace::new("cache").expect("a name");
+    let entry = |number: usize| {
+        let key = Key::new(format!("entry-{number}")).expect("a key");
+        let live = Live { value: number.to_string().into(), content_type: None, expires_at: None };
+        let write = Write::Merge(Record::live(Version { hlc: Hlc(1), ..Version::default() }, live));
+        Placed { slot: slot_of(&ns, key.as_bytes()), ns: ns.clone(), kind: Kind::Value, key, write, evictable: true }
+    };
+    store.commit(WriteSet::of((0..count).map(entry).collect())).await.expect("commits");
+    store.close().await;
+}
+
+#[test]
+fn the_evictable_keys_of_0_4_0_move_to_cache_files_and_survive_a_kill_meanwhile() {
+    let mut daemon = record::unpack(&Authority::new(), &releases_dir().join("d9b8d92"));
+    write_evictable_keys_into_tables(&daemon, 200);
+    let cache_files = daemon.dir.path().join("data/data.redb-cache");
     assert!(!cache_files.exists());
-    assert!(upgrade(&daemon, "finish").0);
     let assert_whole =
         |daemon: &Daemon| (0..200).for_each(|number| assert_eq!(look(daemon.http, &format!("/v1/kv/cache/entry-{number}")), number));
+    fleet::run(&mut daemon, &binary());
     restart(&mut daemon);
     assert_whole(&daemon);
     until("the keys are in a cache file", || daemon.metric("isochrone_store_cache_file_bytes") > 0.0);

@@ -21,7 +21,7 @@ use super::run_lock::RunLock;
 use super::throttle::Throttle;
 use crate::args::OutputFormat;
 use crate::failure::{CommandFailure, ExitReason};
-use crate::output::{show, tell};
+use crate::output::{print_notice, show};
 
 /// A backup in progress.
 struct BackupRun<'a> {
@@ -83,13 +83,11 @@ pub(super) async fn create(args: &BackupArgs, format: OutputFormat) -> Result<()
     show(format, &manifest.summary(), |summary| summary_text("made", summary))?;
     let secrets = secret_settings(&manifest.cluster_file);
     if !secrets.is_empty() {
-        tell(&format!("warning: the backup holds the secrets of {} in clear; restrict who can read it", secrets.join(", ")));
+        print_notice(&format!("warning: the backup holds the secrets of {} in clear; restrict who can read it", secrets.join(", ")));
     }
     let record = BackupRecord { at, stale_after: args.stale_after, is_partial: !manifest.only.is_empty() };
-    if cluster.history.is_some()
-        && let Err(failure) = join_step::<()>(daemon.spawn_step(BackupStep::RecordBackup(record))).await
-    {
-        tell(&format!("warning: the backup is complete, but monitoring will not show it: {failure}"));
+    if let Err(failure) = join_step::<()>(daemon.spawn_step(BackupStep::RecordBackup(record))).await {
+        print_notice(&format!("warning: the backup is complete, but monitoring will not show it: {failure}"));
     }
     manifest.lag_text().zip(survey).map_or(Ok(()), |(lag, survey)| {
         Err(CommandFailure::new(ExitReason::Partly, format!("the backup can be restored, but {lag}"), lag_cause(&survey)))

@@ -21,9 +21,6 @@ use crate::failure::{CommandFailure, ExitReason};
 /// The maximum number of write steps in flight.
 pub(super) const STEPS_IN_FLIGHT_MAX: usize = 4;
 
-/// The error text with which a daemon of an older release rejects an unknown step.
-const UNKNOWN_STEP: &str = "not a message of this version";
-
 /// The daemon at `--admin-url`.
 pub(super) struct BackupDaemon {
     pub(super) client: DaemonClient,
@@ -101,10 +98,7 @@ impl BackupDaemon {
 
     /// Fetches the cluster's identity and history.
     pub(super) async fn identify(&self, survey: &ClusterSurvey) -> Result<LiveCluster, CommandFailure> {
-        match send_step(self.client.clone(), BackupStep::History).await {
-            Err(failure) if failure.detail.contains(UNKNOWN_STEP) => Ok(LiveCluster::new(survey, None)),
-            history => Ok(LiveCluster::new(survey, Some(history?))),
-        }
+        Ok(LiveCluster::new(survey, send_step(self.client.clone(), BackupStep::History).await?))
     }
 
     /// Waits up to `--catch-up` for all eventual writes acknowledged so far to be replicated.

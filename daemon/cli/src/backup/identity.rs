@@ -4,7 +4,7 @@ use isochrone_node::backup::{ClusterHistory, ClusterSurvey};
 
 use super::manifest::BackupManifest;
 
-/// The placeholder id for a daemon of an older release, which reports none.
+/// The placeholder id for a backup or a synced directory that an older release wrote without one.
 pub(crate) const UNKNOWN_CLUSTER: &str = "unknown";
 
 /// A cluster's id, if known, and its members' store ids. A store never belongs to two clusters.
@@ -30,20 +30,19 @@ impl ClusterIdentity {
 /// The cluster that a command is connected to.
 pub(super) struct LiveCluster {
     pub(super) identity: ClusterIdentity,
-    /// `None` if the daemon runs an older release.
-    pub(super) history: Option<ClusterHistory>,
+    history: ClusterHistory,
 }
 
 impl LiveCluster {
-    pub(super) fn new(survey: &ClusterSurvey, history: Option<ClusterHistory>) -> Self {
-        let (id, stores) = (history.as_ref().map(|history| history.id.to_string()), survey.stores.iter().map(ToString::to_string));
-        Self { identity: ClusterIdentity { id, stores: stores.collect() }, history }
+    pub(super) fn new(survey: &ClusterSurvey, history: ClusterHistory) -> Self {
+        let stores = survey.stores.iter().map(ToString::to_string).collect();
+        Self { identity: ClusterIdentity { id: Some(history.id.to_string()), stores }, history }
     }
 
     /// Whether the backup was made of this cluster.
     pub(super) fn is_source_of(&self, manifest: &BackupManifest) -> bool {
         let source = ClusterIdentity::of_backup(manifest);
-        let mut former_ids = self.history.iter().flat_map(|history| &history.former_ids);
+        let mut former_ids = self.history.former_ids.iter();
         self.identity.is_same(&source) || former_ids.any(|id| Some(id.to_string()) == source.id)
     }
 
@@ -51,7 +50,7 @@ impl LiveCluster {
     /// cluster that did.
     pub(super) fn continues(&self, manifest: &BackupManifest) -> bool {
         let source = ClusterIdentity::of_backup(manifest);
-        let mut restores = self.history.iter().flat_map(|history| &history.restores);
+        let mut restores = self.history.restores.iter();
         self.is_source_of(manifest)
             || restores.any(|restore| {
                 let covers = restore.only.is_empty() || !manifest.only.is_empty() && restore.only.is_superset(&manifest.only);

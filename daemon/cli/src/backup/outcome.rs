@@ -8,7 +8,7 @@ use isochrone_node::backup::EntryPlace;
 use serde::Serialize;
 
 use crate::failure::CommandFailure;
-use crate::output::{table, tell};
+use crate::output::{print_notice, table};
 
 /// How many deleted keys, and how many overwritten keys, are listed for each namespace.
 const LISTED_KEYS_MAX: usize = 20;
@@ -82,7 +82,7 @@ pub(super) fn confirm(heading: &str, preview: &RestoreOutcome) -> Result<(), Com
         return Ok(());
     }
     let table = text(preview, true);
-    tell(&format!(
+    print_notice(&format!(
         "{heading}\n{table}This deletes {deleted} keys and overwrites {overwritten}. It cannot be undone. Type yes to continue:"
     ));
     let mut reply = String::new();

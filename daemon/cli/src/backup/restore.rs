@@ -24,7 +24,7 @@ use super::{catalog, layers};
 use crate::args::OutputFormat;
 use crate::client::{ApiRequest, RequestPayload};
 use crate::failure::{CommandFailure, ExitReason};
-use crate::output::{show, tell};
+use crate::output::{print_notice, show};
 
 /// The minimum allowance for revisions and fencing tokens that the old cluster issued after the backup. It applies even if the clocks say
 /// that no time has passed.
@@ -219,7 +219,9 @@ impl RestoreRun<'_> {
             cluster_file::adapt_to_new_cluster(saved, active, &self.survey.cluster)?
         } else {
             if is_whole && !active.starts_with(saved) {
-                tell("note: the cluster keeps its own tokens, origins and settings; `isochrone backup cluster-file` prints the backup's");
+                print_notice(
+                    "note: the cluster keeps its own tokens, origins and settings; `isochrone backup cluster-file` prints the backup's",
+                );
             }
             let declared = modes(active)?;
             let lacking: Vec<_> = self.manifest.namespaces.keys().filter(|ns| !declared.contains_key(*ns)).map(Namespace::as_str).collect();
@@ -307,9 +309,11 @@ impl RestoreRun<'_> {
         if self.cluster.continues(&self.manifest) {
             return Ok(());
         }
-        if !is_complete || self.cluster.history.is_none() {
+        if !is_complete {
             let id = self.cluster.identity.id_text();
-            tell(&format!("note: `backup` to this location, and `sync`, treat this as another cluster until given --accept-cluster {id}"));
+            print_notice(&format!(
+                "note: `backup` to this location, and `sync`, treat this as another cluster until given --accept-cluster {id}"
+            ));
             return Ok(());
         }
         let ClusterIdentity { id, stores } = ClusterIdentity::of_backup(&self.manifest);
@@ -328,9 +332,12 @@ impl RestoreRun<'_> {
     }
 
     fn report(&self, found: &RestoreOutcome, format: OutputFormat) -> Result<(), CommandFailure> {
-        self.manifest.lag_text().iter().for_each(|lag| tell(&format!("warning: {lag}")));
+        self.manifest.lag_text().iter().for_each(|lag| print_notice(&format!("warning: {lag}")));
         if !self.manifest.sagas_under_way.is_empty() {
-            tell(&format!("warning: these sagas were in progress, and are not resumed: {}", self.manifest.sagas_under_way.join(", ")));
+            print_notice(&format!(
+                "warning: these sagas were in progress, and are not resumed: {}",
+                self.manifest.sagas_under_way.join(", ")
+            ));
         }
         let namespaces: BTreeMap<_, _> = found.iter().map(|(ns, one)| (ns, &one.counts)).collect();
         let damaged: Vec<_> = self.lost.keys().map(Namespace::as_str).collect();

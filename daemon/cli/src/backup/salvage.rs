@@ -6,7 +6,7 @@ use super::location::BackupLocation;
 use super::manifest::{LayerFile, SavedNamespace, sha256};
 use super::{blocks, layers};
 use crate::failure::CommandFailure;
-use crate::output::tell;
+use crate::output::print_notice;
 
 /// The keys of one layer between two intact entries, both excluded. `None` is the start or the end of the namespace.
 struct LostRange {
@@ -59,14 +59,14 @@ async fn scan_layer(location: &BackupLocation, files: &mut Vec<LayerFile>) -> Re
         let bytes = match location.read(&file.name).await {
             Ok(bytes) => bytes,
             Err(failure) => {
-                tell(&format!("warning: {failure}"));
+                print_notice(&format!("warning: {failure}"));
                 is_in_gap = true;
                 continue;
             }
         };
         let found = sha256(&bytes);
         if found != file.sha256 {
-            tell(&format!("warning: {}", location.damaged(&file.name, "only its intact blocks are read")));
+            print_notice(&format!("warning: {}", location.damaged(&file.name, "only its intact blocks are read")));
             (file.sha256, file.is_damaged) = (found, true);
         }
         for frame in if file.is_damaged { blocks::intact_frames(&bytes, &file.name, file.bytes) } else { vec![Some(&bytes[..])] } {

@@ -8,12 +8,12 @@ use super::manifest::{self, BackupManifest};
 use super::throttle::Throttle;
 use crate::args::OutputFormat;
 use crate::failure::CommandFailure;
-use crate::output::{show, tell};
+use crate::output::{print_notice, show};
 
 pub(super) async fn verify(args: &BackupSelector, format: OutputFormat) -> Result<(), CommandFailure> {
     let (location, manifest) = args.open().await?;
     check(&location, &manifest).await?;
-    manifest.lag_text().iter().for_each(|lag| tell(&format!("warning: {lag}")));
+    manifest.lag_text().iter().for_each(|lag| print_notice(&format!("warning: {lag}")));
     Ok(show(format, &manifest.summary(), |summary| summary_text("verified", summary))?)
 }
 

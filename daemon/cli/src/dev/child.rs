@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::super::failure::CommandFailure;
-use super::super::output::tell;
+use super::super::output::print_notice;
 
 /// How long a daemon has to shut down before it is killed.
 const GRACE: Duration = Duration::from_secs(10);
@@ -110,7 +110,7 @@ impl RunningDaemon {
                 self.stop().await;
                 return self.spec.region;
             };
-            tell(&exit_report(&self.spec, status.ok(), restarts));
+            print_notice(&exit_report(&self.spec, status.ok(), restarts));
             if !restarts || self.restart(&mut stop).await.is_none() {
                 return self.spec.region;
             }
@@ -128,7 +128,7 @@ impl RunningDaemon {
                 self.stdin = self.child.stdin.take();
             }
             Err(error) => {
-                tell(&format!("cannot restart {}: {error}", self.spec.region));
+                print_notice(&format!("cannot restart {}: {error}", self.spec.region));
                 return None;
             }
         }
@@ -139,7 +139,7 @@ impl RunningDaemon {
     async fn stop(&mut self) {
         drop(self.stdin.take());
         if timeout(GRACE, self.child.wait()).await.is_err() {
-            tell(&format!("{} did not exit within {} s and was killed", self.spec.region, GRACE.as_secs()));
+            print_notice(&format!("{} did not exit within {} s and was killed", self.spec.region, GRACE.as_secs()));
             let _ = self.child.kill().await;
         }
     }

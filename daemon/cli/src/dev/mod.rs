@@ -31,7 +31,7 @@ use super::args::{DaemonAccess, DevArgs, OutputFormat};
 use super::bearer::BearerSource;
 use super::client::{ApiRequest, DaemonClient, RetryPatience};
 use super::failure::CommandFailure;
-use super::output::{self, tell};
+use super::output::{self, print_notice};
 use super::{state_dir, wall_now};
 use child::{LaunchSpec, RunningDaemon, tail};
 use directory::DevDirectory;
@@ -109,7 +109,7 @@ async fn run_until_stopped(
     let all_exited = async { while children.join_next().await.is_some() {} };
     tokio::select! { biased;
         () = signals.any() => {
-            tell(&format!("stopping {} daemons", regions.len()));
+            print_notice(&format!("stopping {} daemons", regions.len()));
             Ok(())
         }
         () = all_exited => Err(CommandFailure::failed("no daemon is left", "all of them exited")),
@@ -128,7 +128,7 @@ fn region_count(requested: Option<usize>, directory: &DevDirectory) -> Result<us
         }
         Some(requested) => Ok(requested),
         None if previous > REGIONS => {
-            tell(&format!("{previous} regions, as before; --fresh starts with {REGIONS} and empty data"));
+            print_notice(&format!("{previous} regions, as before; --fresh starts with {REGIONS} and empty data"));
             Ok(previous)
         }
         None => Ok(REGIONS),
@@ -181,21 +181,33 @@ async fn all_ready(specs: &[LaunchSpec], ports: &[RegionPorts]) -> Result<(), Co
     let clients = ports.iter().map(connect).collect::<Result<Vec<_>, _>>()?;
     for (spec, client) in specs.iter().zip(&clients) {
         while let Err(waits_for) = ready(client, specs.len()).await {
-            let timeout = if waits_for.contains("not ready (redundancy)") { REDUNDANCY_WAIT_MAX } else { READY_MAX };
+            let is_extended = begin.elapsed() > READY_MAX && may_wait_for_redundancy(client).await;
+            let timeout = if is_extended { REDUNDANCY_WAIT_MAX } else { READY_MAX };
             if begin.elapsed() > timeout {
                 return Err(never_ready(spec, &waits_for, timeout));
             }
             if begin.elapsed() > PROGRESS_AFTER && !is_reported {
-                tell(&format!("still waiting for {}: {waits_for} (log: {})", spec.region, spec.log.display()));
+                print_notice(&format!("still waiting for {}: {waits_for} (log: {})", spec.region, spec.log.display()));
                 is_reported = true;
             }
             sleep(POLL).await;
         }
     }
     if tokio::time::timeout(REBALANCE_WAIT_MAX, wait_for_rebalance(&clients)).await.is_err() {
-        tell("not every region has its slots yet; see `isochrone placement`");
+        print_notice("not every region has its slots yet; see `isochrone placement`");
     }
     Ok(())
+}
+
+/// Whether redundancy is the first readiness check that fails. A daemon that requires a token does not say, so it may be.
+async fn may_wait_for_redundancy(client: &DaemonClient) -> bool {
+    match client.json(&ApiRequest::new(Method::GET, "/v1/admin/status")).await {
+        Ok(status) => {
+            let mut checks = status["checks"].as_array().into_iter().flatten();
+            checks.find(|check| check["ok"] == false).is_some_and(|check| check["name"] == "redundancy")
+        }
+        Err(failure) => failure.kind() == Some("unauthenticated"),
+    }
 }
 
 async fn wait_for_rebalance(clients: &[DaemonClient]) {

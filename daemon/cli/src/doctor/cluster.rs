@@ -15,7 +15,6 @@ pub(super) fn daemons(cluster: &ExaminedCluster) -> CheckOutcome {
         let (name, unexamined) =
             (cluster.name(&daemon.node), format!("not examined: {}", daemon.error.as_deref().unwrap_or("no response")));
         match &daemon.report {
-            None if daemon.is_older => outcome.add(Warning, &name, unexamined, "Upgrade it."),
             None if cluster.sends_heartbeats(&daemon.node) => {
                 outcome.add(Problem, &name, unexamined, "It is running. See `mtu` and `routes`, and pass its admin URL with --also.");
             }

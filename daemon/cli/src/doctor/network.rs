@@ -87,7 +87,7 @@ pub(super) fn packet_sizes(cluster: &ExaminedCluster) -> CheckOutcome {
         }
     }
     // Probes are large in one direction only. The other direction is tested by the report, which fills a packet.
-    for daemon in cluster.0.iter().filter(|daemon| daemon.report.is_none() && !daemon.is_older && cluster.sends_heartbeats(&daemon.node)) {
+    for daemon in cluster.0.iter().filter(|daemon| daemon.report.is_none() && cluster.sends_heartbeats(&daemon.node)) {
         let description =
             "its heartbeats arrive but its larger report does not: the MTU of the path from it is probably too small".to_owned();
         let advice =

@@ -7,10 +7,9 @@ use super::finding::FindingLevel::{Problem, Warning};
 use super::finding::{CheckOutcome, ExaminedCluster};
 
 pub(super) fn check(cluster: &ExaminedCluster) -> CheckOutcome {
-    // A daemon of an older release might be a signer. One that is down signs nothing.
-    let running = cluster.0.iter().filter(|daemon| daemon.report.is_some() || daemon.is_older);
-    let states =
-        MemberSigners(running.map(|daemon| daemon.report.as_ref().map(|report| report.brief.signing).unwrap_or_default()).collect());
+    // A daemon that is down signs nothing.
+    let reports = cluster.0.iter().filter_map(|daemon| daemon.report.as_ref());
+    let states = MemberSigners(reports.map(|report| report.brief.signing).collect());
     let (signers, members) = (states.count(SigningState::Signer), cluster.0.len());
     let measured = match signers {
         0 => (states.count(SigningState::NotDelegated) > 0).then(|| "manual; `isochrone certs delegate` makes it automatic".to_owned()),

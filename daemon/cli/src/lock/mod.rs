@@ -55,7 +55,7 @@ pub(crate) async fn lock(args: &LockArgs, format: OutputFormat) -> Result<ExitCo
     let on_wait = |holder: &CommandFailure| {
         if format == OutputFormat::Text {
             let who = holder.detail.split(';').next().unwrap_or_default();
-            output::tell(&format!("{who}; waiting for up to {} s", args.wait.as_secs_f64()));
+            output::print_notice(&format!("{who}; waiting for up to {} s", args.wait.as_secs_f64()));
         }
     };
     let lease = tokio::select! {

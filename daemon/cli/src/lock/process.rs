@@ -17,7 +17,7 @@ use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
-use super::super::output::tell;
+use super::super::output::print_notice;
 use super::launcher::LaunchGate;
 use super::watchdog::LockWatchdog;
 
@@ -127,7 +127,7 @@ impl RunningCommand {
         if let Ok(status) = timeout(grace, gone).await {
             return status;
         }
-        tell(&format!("the command did not exit within {} s after SIGTERM and is killed", grace.as_secs_f64()));
+        print_notice(&format!("the command did not exit within {} s after SIGTERM and is killed", grace.as_secs_f64()));
         self.signal_all(Signal::KILL);
         self.child.wait().await
     }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use super::directory::file_failure;
 use super::machine::data_entries;
 use crate::failure::CommandFailure;
-use crate::output::tell;
+use crate::output::print_notice;
 use crate::wall_now;
 
 /// It exists while a set-up runs, which locks it. It holds the path of the data directory.
@@ -63,6 +63,6 @@ fn move_into(folder: &Path, paths: &[PathBuf]) -> Result<(), CommandFailure> {
     for path in paths {
         fs::rename(path, folder.join(path.file_name().unwrap_or_default())).map_err(|error| file_failure("move", path, &error))?;
     }
-    tell(&format!("an earlier set-up was interrupted; its files are now in {}, which you can delete", folder.display()));
+    print_notice(&format!("an earlier set-up was interrupted; its files are now in {}, which you can delete", folder.display()));
     Ok(())
 }

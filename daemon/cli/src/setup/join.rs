@@ -28,7 +28,7 @@ use crate::bearer::BearerSource;
 use crate::certs::{issue_failure, pem_section};
 use crate::client::{ApiRequest, DaemonClient, RequestPayload, RetryPatience};
 use crate::failure::{CommandFailure, ExitReason};
-use crate::output::{show, tell};
+use crate::output::{print_notice, show};
 use crate::wall_now;
 
 /// A retry is harmless: the cluster stores nothing about a certificate that it issues.
@@ -100,7 +100,9 @@ fn read_token(argument: &str) -> Result<JoinToken, CommandFailure> {
 
 /// A CA whose key is discarded, and a certificate from it, in a cluster that cannot issue one.
 fn own_https_ca(identity: &PeerIdentity, names: &[String], public_key: &[u8]) -> Result<(String, String), IssueError> {
-    tell("warning: clients need this machine's own https-ca.crt. After `isochrone certs delegate`, machines that join share the cluster's");
+    print_notice(
+        "warning: clients need this machine's own https-ca.crt. After `isochrone certs delegate`, machines that join share the cluster's",
+    );
     let ca = create_ca_for_clients(&identity.cluster, wall_now(), CA_VALIDITY)?;
     let certificate = issue_server(&ca, names, public_key, wall_now(), CA_VALIDITY)?;
     Ok((ca.certificate, certificate))

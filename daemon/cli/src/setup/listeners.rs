@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 
 use isochrone_server::survey::join::ClusterListeners;
 
-use crate::output::tell;
+use crate::output::print_notice;
 
 /// The ports of `deploy/systemd/isochrone.socket`.
 pub(super) const HTTPS_PORT: u16 = 443;
@@ -21,18 +21,18 @@ pub(super) fn adapted_to(mut listeners: ClusterListeners, listen: IpAddr) -> Clu
         }
     }
     if listeners.proxy.is_some() && listeners.has_certificate_files {
-        tell("warning: the proxy is left off, because its certificates are files. Copy them, and add [proxy] to the node file");
+        print_notice("warning: the proxy is left off, because its certificates are files. Copy them, and add [proxy] to the node file");
         listeners.proxy = None;
     }
     if let Some(address) = [listeners.proxy, listeners.proxy_plain].into_iter().flatten().find(|address| is_taken(*address)) {
-        tell(&format!("warning: the proxy is left off, because {address} is in use. Add [proxy] to the node file"));
+        print_notice(&format!("warning: the proxy is left off, because {address} is in use. Add [proxy] to the node file"));
         listeners.proxy = None;
     }
     if listeners.proxy.is_none() {
         listeners.proxy_plain = None;
     }
     if let Some(address) = listeners.redis.take_if(|address| is_taken(*address)) {
-        tell(&format!("warning: the Redis listener is left off, because {address} is in use. Add [redis] to the node file"));
+        print_notice(&format!("warning: the Redis listener is left off, because {address} is in use. Add [redis] to the node file"));
     }
     listeners
 }

@@ -9,7 +9,7 @@ use isochrone_server::survey::port_probe;
 use tokio::net::UdpSocket;
 
 use crate::failure::CommandFailure;
-use crate::output::tell;
+use crate::output::print_notice;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -33,7 +33,7 @@ pub(super) async fn check_inbound(
         () = respond => None,
     };
     let Some(plan) = plan else {
-        tell("warning: that member runs an earlier release, so this machine's address is not checked");
+        print_notice("warning: that member runs an earlier release, so this machine's address is not checked");
         return Ok(JoinPlan::default());
     };
     let problem = match (&plan.unreached_from[..], was_probed) {
@@ -55,7 +55,7 @@ pub(super) async fn check_outbound(listen: SocketAddr, seeds: &[String]) -> Resu
             .advise("Open the members' peer port (UDP). Behind NAT, their `peer.advertise` (--advertise) must be the public address."));
     }
     if !silent.is_empty() {
-        tell(&format!("warning: no response from {}; unless that is down, open its peer port (UDP)", silent.join(", ")));
+        print_notice(&format!("warning: no response from {}; unless that is down, open its peer port (UDP)", silent.join(", ")));
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use super::machine::{Machine, NODE_FILE, shell_word};
 use crate::bearer::BearerSource;
 use crate::client::{ApiRequest, DaemonClient, RetryPatience};
 use crate::failure::{CommandFailure, ExitReason};
-use crate::output::tell;
+use crate::output::print_notice;
 
 /// As in `deploy/systemd/isochrone.service`.
 pub(crate) const CONFIG_DIR: &str = "/etc/isochrone";
@@ -102,7 +102,7 @@ impl Startup {
 }
 
 async fn start(machine: &Machine<'_>, units: &[&str]) -> Result<(), CommandFailure> {
-    tell(&format!("starting {UNIT}"));
+    print_notice(&format!("starting {UNIT}"));
     // The unit waits for membership without a time limit, so `systemctl` must not wait for the unit.
     systemctl(&[&["enable", "--now", "--no-block"], units].concat()).await?;
     wait_until_ready(machine).await

@@ -71,14 +71,11 @@ fn applied_line(region: &Value) -> String {
     format!("{:<16} applied after {:.1} ms", cell(&region["region"]), region["ms"].as_f64().unwrap_or_default())
 }
 
-/// The flag travels in the body, where older daemons refuse it as an unknown field.
+/// The flag travels in the body, where a daemon of 0.5.0 refuses it as an unknown field.
 async fn dry_run(args: &PurgeArgs, mut body: Value, format: OutputFormat) -> Result<(), CommandFailure> {
     body["dry_run"] = true.into();
     let client = admin(&args.admin)?;
-    let response = client.send(&json_post(PATH, &body)?).await.map_err(|failure| match failure.detail.contains("\"dry_run\"") {
-        true => failure.advise("This daemon's release has no dry run. Nothing was purged."),
-        false => failure,
-    })?;
+    let response = client.send(&json_post(PATH, &body)?).await?;
     let report: Value = serde_json::from_slice(&response.bytes().await.map_err(|error| client.broke_off(&error))?).unwrap_or_default();
     if report["dry_run"] != true {
         return Err(CommandFailure::failed("the daemon sent no list of URLs", report.to_string()));

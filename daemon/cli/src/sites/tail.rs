@@ -8,7 +8,7 @@ use super::why::{attempt_text, items};
 use crate::args::{AdminAccess, OutputFormat};
 use crate::client::DaemonClient;
 use crate::failure::{CommandFailure, ExitReason};
-use crate::output::{printable, show_streamed, tell};
+use crate::output::{print_notice, printable, show_streamed};
 use crate::repair::ProgressLines;
 
 /// `isochrone tail`.
@@ -57,7 +57,7 @@ pub(crate) async fn tail(args: &TailArgs, format: OutputFormat) -> Result<(), Co
             match event["event"].as_str().unwrap_or_default() {
                 "heartbeat" => {}
                 kind if kind == "request" || format == OutputFormat::Json => show_streamed(format, &event, request_text)?,
-                _ => notice_text(&event).iter().for_each(|notice| tell(notice)),
+                _ => notice_text(&event).iter().for_each(|notice| print_notice(notice)),
             }
             requests += u64::from(event["event"] == "request");
             if args.count == Some(requests) {

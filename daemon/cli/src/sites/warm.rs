@@ -12,7 +12,7 @@ use tokio::time::MissedTickBehavior;
 use super::super::args::OutputFormat;
 use super::super::client::{DaemonClient, RetryPatience};
 use super::super::failure::{CommandFailure, ExitReason};
-use super::super::output::{cell, show, tell};
+use super::super::output::{cell, print_notice, show};
 use super::page_list::{DOCUMENT_BYTES_MAX, PageList};
 use super::{WarmArgs, absolute_url, json_post};
 
@@ -30,7 +30,7 @@ pub(crate) async fn warm(args: &WarmArgs, format: OutputFormat) -> Result<(), Co
     let (bar, mut cached) = (ProgressBar::new(urls.len() as u64), 0);
     while let Some((url, failure_reason)) = results.next().await {
         match failure_reason? {
-            Some(reason) => bar.suspend(|| tell(&format!("{}: {reason}", url.escape_debug()))),
+            Some(reason) => bar.suspend(|| print_notice(&format!("{}: {reason}", url.escape_debug()))),
             None => cached += 1,
         }
         bar.inc(1);
@@ -64,7 +64,7 @@ async fn pages(args: &WarmArgs) -> Result<Vec<String>, CommandFailure> {
             };
             let sitemaps = list.read(reader, site.as_deref())?;
             if std::mem::take(&mut list.was_incomplete) {
-                tell(&format!("warning: {} is truncated; only its complete URLs are used", source.escape_debug()));
+                print_notice(&format!("warning: {} is truncated; only its complete URLs are used", source.escape_debug()));
             }
             anyhow::Ok(sitemaps)
         };
@@ -74,12 +74,15 @@ async fn pages(args: &WarmArgs) -> Result<Vec<String>, CommandFailure> {
         // The protocol allows no index in an index (sitemaps.org), but some generators write one.
         for nested in read(&sitemap, true).await? {
             if !read(&nested, true).await?.is_empty() {
-                tell(&format!("warning: the sitemaps in {} are left out, because indexes are nested too deeply", nested.escape_debug()));
+                print_notice(&format!(
+                    "warning: the sitemaps in {} are left out, because indexes are nested too deeply",
+                    nested.escape_debug()
+                ));
             }
         }
     }
     if list.is_truncated {
-        tell("only the first million URLs are used");
+        print_notice("only the first million URLs are used");
     }
     let urls: Vec<_> = list.into_urls().into_iter().take(args.limit.unwrap_or(usize::MAX)).collect();
     let detail = "expected a sitemap, an access log (JSON lines or combined format), or one URL per line";

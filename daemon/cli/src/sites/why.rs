@@ -21,11 +21,7 @@ pub(crate) async fn why(args: &WhyArgs, format: OutputFormat) -> Result<(), Comm
         };
         fields.insert(name.trim().to_owned(), value.trim().into());
     }
-    let mut request = json!({ "url": absolute_url(&args.url), "fields": fields });
-    // Older daemons reject the field.
-    if args.fetch {
-        request["fetch"] = true.into();
-    }
+    let request = json!({ "url": absolute_url(&args.url), "fields": fields, "fetch": args.fetch });
     let report = admin(&args.admin)?.json(&json_post("/v1/admin/why", &request)?).await?;
     show(format, &report, why_text)?;
     Ok(())
@@ -78,8 +74,7 @@ fn verdict(report: &Value) -> (String, Option<&'static str>) {
     let reason = reason.or_else(|| report["not_stored"][0]["reason"].as_str().filter(|_| items(&report["variants"]).is_empty()));
     match (next.as_str(), next.rsplit(": ").next().unwrap_or_default(), reason) {
         ("hit", ..) => ("HIT: served from the cache.".to_owned(), None),
-        // Release 0.3.0 says "answered here".
-        ("direct response" | "answered here", ..) => (format!("NOT PROXIED: {outcome}."), None),
+        ("direct response", ..) => (format!("NOT PROXIED: {outcome}."), None),
         _ if next.starts_with("stale") => ("HIT: served stale while it is refreshed in the background.".to_owned(), None),
         (_, "bypass", _) => (
             "BYPASS: this request skips the cache.".to_owned(),

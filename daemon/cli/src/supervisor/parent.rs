@@ -29,7 +29,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{CHILD_VARIABLE, RESTART_REQUEST, Report, SOCKET_FILE};
 use crate::failure::CommandFailure;
-use crate::output::tell;
+use crate::output::print_notice;
 
 /// A replaced process that has not exited this long after `--linger` is hung, and is killed.
 const EXIT_ALLOWANCE: Duration = Duration::from_secs(60);
@@ -245,7 +245,7 @@ impl Supervisor {
                 tokio::spawn(accept_requests(listener, self.events.clone()));
                 self.socket = Some(path);
             }
-            Err(error) => tell(&format!("cannot create {}, so `isochrone restart` will not work: {error}", path.display())),
+            Err(error) => print_notice(&format!("cannot create {}, so `isochrone restart` will not work: {error}", path.display())),
         }
     }
 }

@@ -20,7 +20,7 @@ use super::super::args::{ExportArgs, OutputFormat};
 use super::super::client::{ApiRequest, DaemonClient, RetryPatience};
 use super::super::failure::{CommandFailure, ExitReason};
 use super::super::keys::{kind_segment, path_of, random_name};
-use super::super::output::tell;
+use super::super::output::print_notice;
 use super::line::NdjsonEntry;
 use super::paths::{make_parents, relative_path};
 use super::progress::TransferProgress;
@@ -83,7 +83,7 @@ pub(crate) async fn export(args: &ExportArgs, format: OutputFormat) -> Result<()
     if args.ndjson.is_none()
         && let Some(omitted_kinds_note) = omitted_kinds_note(&source).await
     {
-        tell(&omitted_kinds_note);
+        print_notice(&omitted_kinds_note);
     }
     summary.finish(format, is_stdout_taken, "Run it again: existing output is overwritten.")
 }
@@ -232,7 +232,7 @@ pub(super) async fn collect(
             None => break,
             Some(Ok((label, outcome))) => {
                 if let Some(line) = summary.count(&label, &outcome) {
-                    progress.tell(&line);
+                    progress.print_notice(&line);
                 }
                 progress.advance(if let TransferOutcome::Done { bytes } = outcome { bytes } else { 0 });
             }

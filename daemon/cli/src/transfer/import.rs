@@ -94,10 +94,10 @@ pub(crate) async fn import(args: &ImportArgs, format: OutputFormat) -> Result<()
     let mut journal = open_journal(args, is_resumed)?;
     let progress = Arc::new(TransferProgress::new("importing"));
     if is_resumed && is_journal_stale(&client, &args.namespace, &journal).await {
-        progress.tell("the cluster has none of the keys sampled from the journal, so everything is imported again");
+        progress.print_notice("the cluster has none of the keys sampled from the journal, so everything is imported again");
         journal = open_journal(args, false)?;
     } else if is_resumed {
-        progress.tell(&format!("{} keys are in the journal {}", journal.len(), journal.path().display()));
+        progress.print_notice(&format!("{} keys are in the journal {}", journal.len(), journal.path().display()));
     }
     let stop = Arc::new(AtomicBool::new(false));
     let input = spawn_reader(args, &stop, &progress)?;
@@ -324,7 +324,7 @@ impl ImportTracker<'_> {
 
     fn count(&mut self, label: &str, outcome: &TransferOutcome) {
         if let Some(line) = self.summary.count(label, outcome) {
-            self.progress.tell(&line);
+            self.progress.print_notice(&line);
         }
         self.progress.advance(if let TransferOutcome::Done { bytes } = outcome { *bytes } else { 0 });
     }

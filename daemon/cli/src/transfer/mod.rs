@@ -39,7 +39,7 @@ pub(crate) use sync::{SyncArgs, sync};
 use super::address::encoded;
 use super::args::OutputFormat;
 use super::failure::{CommandFailure, ExitReason};
-use super::output::{show, tell};
+use super::output::{print_notice, show};
 use super::units;
 
 /// This many failures are reported individually. The rest are only counted.
@@ -156,8 +156,8 @@ impl TransferSummary {
         let (took, exit) = (self.started.elapsed(), self.exit());
         match (is_stdout_taken, format) {
             (false, _) => show(format, &self.json(took), |_| self.text(took))?,
-            (true, OutputFormat::Json) => tell(&self.json(took).to_string()),
-            (true, OutputFormat::Text) => tell(&self.text(took)),
+            (true, OutputFormat::Json) => print_notice(&self.json(took).to_string()),
+            (true, OutputFormat::Text) => print_notice(&self.text(took)),
         }
         if let Some(reason) = self.stopped {
             return Err(CommandFailure::new(exit, "stopped before the end", reason).advise(advice));

@@ -48,8 +48,8 @@ impl TransferProgress {
     }
 
     /// Prints a line to stderr, above the bar if it is visible.
-    pub(super) fn tell(&self, line: &str) {
-        self.bar.suspend(|| output::tell(line));
+    pub(super) fn print_notice(&self, line: &str) {
+        self.bar.suspend(|| output::print_notice(line));
     }
 
     /// Clears the bar.

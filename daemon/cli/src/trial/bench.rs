@@ -21,7 +21,7 @@ use super::{RETRY_DELAY, StopFlag, run_time};
 use crate::args::OutputFormat;
 use crate::client::ApiRequest;
 use crate::failure::{CommandFailure, ExitReason};
-use crate::output::{cell, show, table, tell};
+use crate::output::{cell, print_notice, show, table};
 
 const COLUMNS: [&str; 10] = ["region", "url", "namespace", "operation", "answered", "failed", "per_second", "p50_ms", "p99_ms", "max_ms"];
 
@@ -84,7 +84,7 @@ pub(crate) async fn bench(args: &BenchArgs, format: OutputFormat) -> Result<(), 
     let (value, mut rows) = (Bytes::from(value), Vec::new());
     for daemon in &daemons {
         for ns in args.namespace.iter().take_while(|_| !stop.is_set()) {
-            tell(&format!("measuring {ns} at {}", daemon.url));
+            print_notice(&format!("measuring {ns} at {}", daemon.url));
             rows.extend(write_and_read(args, daemon, ns, &value, &stop).await?);
         }
     }

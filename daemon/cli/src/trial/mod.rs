@@ -18,7 +18,7 @@ pub(crate) use bench::{BenchArgs, bench};
 pub(crate) use verify::{VerifyArgs, verify};
 
 use super::failure::{CommandFailure, ExitReason};
-use super::output::tell;
+use super::output::print_notice;
 use super::units;
 
 /// How long a client waits after a failed request.
@@ -47,7 +47,7 @@ impl StopFlag {
                     _ = terminate.recv() => {}
                 }
                 if !shared.is_set() {
-                    tell("stopping; a second interrupt exits immediately and leaves the test keys to expire");
+                    print_notice("stopping; a second interrupt exits immediately and leaves the test keys to expire");
                 }
                 shared.set();
             }

@@ -7,7 +7,7 @@ use isochrone_edge::RegionList;
 use crate::args::DaemonAccess;
 use crate::client::{ApiRequest, DaemonClient, RetryPatience};
 use crate::failure::{CommandFailure, ExitReason};
-use crate::output::tell;
+use crate::output::print_notice;
 
 #[derive(Debug, Args)]
 pub(super) struct TargetArgs {
@@ -61,13 +61,13 @@ impl TargetArgs {
         for region in list.regions.iter().filter(|region| region.name != list.here || region.daemons.len() > 1) {
             for listed in &region.daemons {
                 match &listed.url {
-                    None => tell(&format!(
+                    None => print_notice(&format!(
                         "skipping a daemon in {} that has no known survey.public_url; --url accepts several URLs",
                         region.name
                     )),
                     Some(url) if daemons.iter().any(|known| known.url == *url) => {}
                     Some(url) if daemons[0].url.starts_with("https:") && !url.starts_with("https:") => {
-                        tell(&format!("skipping {url:?} because it is not HTTPS; --url accepts several URLs"));
+                        print_notice(&format!("skipping {url:?} because it is not HTTPS; --url accepts several URLs"));
                     }
                     Some(url) => daemons.push(daemon(url, Some(region.name.clone()))?),
                 }

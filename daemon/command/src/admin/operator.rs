@@ -50,7 +50,7 @@ pub struct HealthSummary {
 pub enum ServingState {
     /// It is healthy.
     Serving,
-    /// It is connected but has not reported, because it runs an older release or has just started.
+    /// It is connected but has not reported, because it has just started.
     Unknown,
     /// The reporting daemon cannot reach it, although a client might.
     Unreachable,

@@ -7,14 +7,14 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use isochrone_command::{Level, ListCommand, ListPage, Object, Preconditions, Refusal, WriteCommand, WriteOp, Written};
 use isochrone_config::ClusterSpec;
-use isochrone_gossip::{Call, CallError, Refused};
+use isochrone_gossip::{Call, Refused};
 use isochrone_ident::{Key, Kind, Namespace, NodeId};
 use isochrone_quorum::KeyName;
 use tokio::time::Instant;
 
 use crate::components::{Node, NodeComponents};
 use crate::operator::survey::{SurveyError, SurveyHandler};
-use crate::wire::{CERTIFICATES, NO_SERVICE};
+use crate::wire::CERTIFICATES;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -116,10 +116,7 @@ impl Node {
             // A connection that the call opens must live on the mesh's runtime.
             let call =
                 self.components.local.runtime.spawn(async move { mesh.call(member, Call::new(CERTIFICATES, request, within)).await });
-            call.await.map_err(|_| SurveyError::NoLink)?.map_err(|error| match error {
-                CallError::Refused(reason) if reason.starts_with(NO_SERVICE) => SurveyError::OlderRelease,
-                other => SurveyError::Call(other),
-            })
+            call.await.map_err(|_| SurveyError::NoLink)?.map_err(SurveyError::Call)
         })
     }
 }

@@ -7,13 +7,12 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use isochrone_command::admin::{HealthSummary, ServingState};
 use isochrone_council::Member;
-use isochrone_gossip::{Call, CallError, Mesh};
+use isochrone_gossip::{Call, Mesh};
 use isochrone_ident::{NodeId, lock};
 
 use crate::cluster::key_sample::KeySample;
 use crate::components::Node;
 use crate::operator::survey::{SURVEY, SurveyError, SurveyHandler};
-use crate::wire::NO_SERVICE;
 
 impl Node {
     /// Installs the handler for survey requests. Later calls have no effect.
@@ -30,10 +29,7 @@ impl Node {
             if !self.reaches(member) {
                 return Err(SurveyError::NoLink);
             }
-            self.components.local.mesh.call(member, Call::new(SURVEY, question, within)).await.map_err(|error| match error {
-                CallError::Refused(reason) if reason.starts_with(NO_SERVICE) => SurveyError::OlderRelease,
-                other => SurveyError::Call(other),
-            })
+            self.components.local.mesh.call(member, Call::new(SURVEY, question, within)).await.map_err(SurveyError::Call)
         })
     }
 

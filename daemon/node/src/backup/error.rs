@@ -24,9 +24,7 @@ pub(crate) enum BackupError {
     History(#[from] WriteError),
     #[error("a record fails its checksum: the daemon's log names it, and `isochrone repair` or a new write fixes it")]
     Corrupt,
-    #[error(
-        "too few replicas of slot {0} respond; `isochrone members` shows which are down, and daemons of the first release do not count"
-    )]
+    #[error("too few replicas of slot {0} respond; `isochrone members` shows which are down")]
     TooFewReplicas(Slot),
     #[error("strong writes could not be paused everywhere at once: slots are moving, or a round trip takes longer than --pause-max")]
     NoCut,

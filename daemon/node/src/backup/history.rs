@@ -150,7 +150,7 @@ impl BackupContext<'_> {
         Ok(history)
     }
 
-    /// Sends this member's copy to those nodes, and merges theirs. Nodes that fail or run an older release are skipped.
+    /// Sends this member's copy to those nodes, and merges theirs. Nodes that fail are skipped.
     pub(super) async fn exchange_history(&self, nodes: &[NodeId]) -> Result<ClusterHistory, BackupError> {
         let (_, others) = self.call_each::<ClusterHistory>(nodes, &PeerRequest::History(self.history()?)).await;
         self.update_history(|history| others.into_iter().for_each(|other| history.merge(other))).await

@@ -130,7 +130,7 @@ fn for_reading(context: &BackupService) -> BackupContext<'_> {
 
 /// Serves a backup request from another daemon.
 pub(crate) async fn serve_peer(context: &BackupService, body: &isochrone_gossip::PeerBytes) -> Result<Bytes, BackupError> {
-    for_reading(context).answer(&crate::wire::read(body)?).await
+    for_reading(context).serve(&crate::wire::read(body)?).await
 }
 
 /// This member's copy of the cluster's history.

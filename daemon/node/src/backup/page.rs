@@ -105,7 +105,10 @@ impl PageReader<'_> {
 
     async fn scan_at(&self, node: NodeId, slots: Vec<Slot>) -> (NodeId, Result<ScannedRows, BackupError>) {
         let asked = SlotScan { cut: self.source.cut, ns: self.ns.clone(), slots, after: self.cursor.after.clone() };
-        (node, if node == self.cx.me.node { scan::scan(self.cx, &asked).await } else { self.cx.ask(node, &PeerRequest::Scan(asked)).await })
+        (
+            node,
+            if node == self.cx.me.node { scan::scan(self.cx, &asked).await } else { self.cx.call(node, &PeerRequest::Scan(asked)).await },
+        )
     }
 
     async fn resolve_register(&self, place: EntryPlace, register: ImagedRegister) -> Result<BackupEntry, BackupError> {
@@ -120,7 +123,7 @@ impl PageReader<'_> {
         let tables = self.tables(self.source.cut.ok_or(BackupError::ImageGone)?, slot)?;
         let quorum = quorum_among(tables.of_key(&KeyName { namespace: ns.clone(), key: key.clone() }), &self.source.nodes)?;
         let ask = PeerRequest::Look(self.source.cut, ns, EntryPlace { slot, kind: Kind::Value, key });
-        let asked = quorum.into_iter().map(|node| self.cx.ask::<Option<ReplicaRow>>(node, &ask));
+        let asked = quorum.into_iter().map(|node| self.cx.call::<Option<ReplicaRow>>(node, &ask));
         match try_join_all(asked).await?.into_iter().flatten().reduce(ReplicaRow::join) {
             Some(ReplicaRow::Strong(register)) => Ok(*register),
             _ => Ok(ImagedRegister::default()),

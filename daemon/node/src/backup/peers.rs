@@ -43,18 +43,18 @@ pub(super) enum PeerRequest {
         floor: u64,
         phases: u64,
     },
-    /// Merges the sender's history, and returns the result. Older releases refuse it.
+    /// Merges the sender's history, and returns the result.
     History(ClusterHistory),
 }
 
 impl BackupContext<'_> {
-    pub(super) async fn ask<T: DeserializeOwned>(&self, node: NodeId, ask: &PeerRequest) -> Result<T, BackupError> {
+    pub(super) async fn call<T: DeserializeOwned>(&self, node: NodeId, request: &PeerRequest) -> Result<T, BackupError> {
         if node == self.me.node {
-            return Ok(postcard::from_bytes(&self.answer(ask).await?)?);
+            return Ok(postcard::from_bytes(&self.serve(request).await?)?);
         }
-        let call = |deadline| Call::new(wire::BACKUP, encode(ask), deadline);
+        let call = |deadline| Call::new(wire::BACKUP, encode(request), deadline);
         let page_call = || call(self.options.read_deadline * PAGE_DEADLINES).bulk();
-        let call = match ask {
+        let call = match request {
             PeerRequest::Scan(SlotScan { cut: None, .. }) | PeerRequest::Look(None, ..) => {
                 // The record of a collection can exceed a frame.
                 let response = self.local.call_for_states(node, page_call()).await.map_err(|error| error.at(node))?;
@@ -69,8 +69,8 @@ impl BackupContext<'_> {
     }
 
     /// Sends a request to all `nodes` concurrently. Returns the nodes that succeeded, in their original order, and their responses.
-    pub(super) async fn call_each<T: DeserializeOwned>(&self, nodes: &[NodeId], ask: &PeerRequest) -> (Vec<NodeId>, Vec<T>) {
-        let answers = join_all(nodes.iter().map(|&node| self.ask(node, ask))).await;
+    pub(super) async fn call_each<T: DeserializeOwned>(&self, nodes: &[NodeId], request: &PeerRequest) -> (Vec<NodeId>, Vec<T>) {
+        let answers = join_all(nodes.iter().map(|&node| self.call(node, request))).await;
         nodes.iter().zip(answers).filter_map(|(node, response)| Some((*node, response.ok()?))).unzip()
     }
 
@@ -82,8 +82,8 @@ impl BackupContext<'_> {
         nodes.into_iter().map(|(_, node)| node).collect()
     }
 
-    pub(super) async fn answer(&self, ask: &PeerRequest) -> Result<Bytes, BackupError> {
-        match *ask {
+    pub(super) async fn serve(&self, request: &PeerRequest) -> Result<Bytes, BackupError> {
+        match *request {
             PeerRequest::Probe => return Ok(encode(&(self.stamps.last(), (self.complete_through)()))),
             PeerRequest::Image { cut, phases } => return Ok(encode(&self.take_image(cut, phases)?)),
             PeerRequest::Scan(ref asked) => return Ok(encode(&scan::scan(self, asked).await?)),

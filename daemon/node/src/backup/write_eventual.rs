@@ -75,7 +75,7 @@ async fn observe(
     let nearest = nodes.iter().copied().find(|&node| cx.view.load().is_full(node, ns, *slot)).ok_or(BackupError::TooFewReplicas(*slot))?;
     let mut held = cx.store.get(*slot, ns, *kind, key.as_bytes())?;
     if nearest != cx.me.node
-        && let Some(ReplicaRow::Eventual(theirs)) = cx.ask(nearest, &PeerRequest::Look(None, ns.clone(), entry.place.clone())).await?
+        && let Some(ReplicaRow::Eventual(theirs)) = cx.call(nearest, &PeerRequest::Look(None, ns.clone(), entry.place.clone())).await?
     {
         held = join(held, Some(theirs));
     }

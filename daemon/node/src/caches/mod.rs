@@ -11,14 +11,14 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use isochrone_command::caches::{CacheHook, CacheMember, CachePeers, ClusterOptions, ClusterParts, PeerChannel, PeerFault};
 use isochrone_command::{Datum, Level, TypedRead};
-use isochrone_gossip::{Call, CallError, Refused, Traffic};
+use isochrone_gossip::{Call, Refused, Traffic};
 use isochrone_ident::{Incarnation, Key, Kind, Namespace, NodeId, lock};
 use isochrone_store::{Durability, FactKey, ReadError, WriteSet};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::wire::CACHES;
-use super::wire::NO_SERVICE;
+use super::wire::refusal::PeerRefusal;
 use crate::eventual::read::ReadPath;
 use channel::MeshChannel;
 use journal::StoredJournal;
@@ -106,7 +106,7 @@ impl CachePeers for MeshPeers {
         Box::pin(async {
             match response.await {
                 Some(Ok(response)) => Ok(response),
-                Some(Err(CallError::Refused(reason))) if reason.starts_with(NO_SERVICE) => Err(PeerFault::NoCache),
+                Some(Err(error)) if PeerRefusal::of(&error) == Some(PeerRefusal::NoService) => Err(PeerFault::NoCache),
                 _ => Err(PeerFault::Unanswered),
             }
         })

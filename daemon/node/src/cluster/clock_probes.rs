@@ -8,12 +8,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone_gossip::{Call, CallError};
+use isochrone_gossip::Call;
 use isochrone_ident::{NodeId, WallMicros, lock};
 use tokio::time::Instant;
 
 use super::local::LocalNode;
-use crate::wire::{self, NO_SERVICE};
+use crate::wire;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,7 +54,7 @@ impl ClockProbes {
         }
         self.sent.retain(|_, at| at.elapsed() < PROBE_INTERVAL);
         self.sent.entry(peer).or_insert_with(|| {
-            let probe = probe(Arc::clone(local), peer, heard_ms);
+            let probe = probe(Arc::clone(local), peer);
             let results = Arc::clone(&self.results);
             local.spawn(async move {
                 if let Some(reading) = probe.await {
@@ -69,17 +69,11 @@ impl ClockProbes {
     }
 }
 
-async fn probe(local: Arc<LocalNode>, peer: NodeId, heard_ms: i64) -> Option<Reading> {
+async fn probe(local: Arc<LocalNode>, peer: NodeId) -> Option<Reading> {
     let began = Instant::now();
     let sent = local.clock.system_time();
-    match local.mesh.ask(peer, Call::new(wire::CLOCK, Bytes::new(), PROBE_TIMEOUT)).await {
-        Ok(response) => Some(Reading::of(sent, wire::read(&response).ok()?, began.elapsed())),
-        // An earlier release does not report its time, but the round trip shows how long a heartbeat may have waited.
-        Err(CallError::Refused(reason)) if reason.starts_with(NO_SERVICE) => {
-            Some(Reading { offset_ms: heard_ms, uncertainty_ms: super::clock::millis(began.elapsed()) })
-        }
-        Err(_) => None,
-    }
+    let response = local.mesh.ask(peer, Call::new(wire::CLOCK, Bytes::new(), PROBE_TIMEOUT)).await.ok()?;
+    Some(Reading::of(sent, wire::read(&response).ok()?, began.elapsed()))
 }
 
 #[cfg(test)]

@@ -2,16 +2,8 @@
 
 /// The first cluster format in which an `Idempotency-Key` is scoped to its token.
 pub(crate) const SCOPED_KEYS: u32 = 2;
-/// The first cluster format with Redis objects and flush times.
-pub(crate) const REDIS_OBJECTS: u32 = 3;
-/// The first cluster format with the messages and object parts of rules C3 to C7.
-pub(crate) const CACHE_RULES: u32 = 4;
-/// The first cluster format in which evictable keys are stored in cache files.
-pub(crate) const CACHE_FILES: u32 = 5;
-/// The first cluster format with split records, compressed batches and announced values.
-pub(crate) const SMALL_WRITES: u32 = 6;
-/// The first cluster format with lists, long keys, shared strong writes, subscriber counts and versions of missing strong keys.
-pub(crate) const REDIS_LISTS: u32 = 7;
+/// The format of 0.5.0, the oldest release that may run beside this one. It is always allowed.
+pub(crate) const FORMAT_MIN: u32 = 7;
 /// The first cluster format with the namespaces of the default Redis databases 1 to 15.
 pub(crate) const CACHE_DATABASES: u32 = 8;
 /// The first cluster format with replicated evictions.

@@ -78,6 +78,11 @@ pub(crate) struct StoredIdentity {
     pub(crate) trimmed: Sequence,
 }
 
+/// Whether a daemon has started on this store before. Call it before [`load`].
+pub(crate) fn has_run(store: &Store) -> Result<bool, IdentityError> {
+    Ok(read::<Incarnation>(store, &INCARNATION, "incarnation")?.is_some())
+}
+
 /// Loads the node's identity, creating it if necessary, and increments the incarnation. Returns once that is durable.
 ///
 /// # Errors

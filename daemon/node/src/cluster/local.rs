@@ -29,7 +29,7 @@ use crate::cluster::stamp::WriteStamps;
 use crate::cluster::traffic::RegionTraffic;
 use crate::cluster::view::{ClusterView, parse_file};
 use crate::options::Environment;
-use crate::options::{Mutation, NodeOptions};
+use crate::options::NodeOptions;
 
 pub(crate) const REACHABILITY_POLL: Duration = Duration::from_millis(100);
 
@@ -87,18 +87,13 @@ impl LocalNode {
         self.me.node
     }
 
-    /// Whether every member understands the messages and states of rules C3 to C7.
-    pub(crate) fn has_cache_rules(&self) -> bool {
-        self.has_format(super::format::CACHE_RULES)
+    /// False until a joining daemon has asked the other members for the cluster format.
+    pub(crate) fn knows_format(&self) -> bool {
+        self.has_format(super::format::FORMAT_MIN)
     }
 
     pub(crate) fn has_format(&self, format: u32) -> bool {
         self.format.load(Ordering::Acquire) >= format
-    }
-
-    /// The same, unless a simulation has planted `bug`.
-    pub(crate) fn has_cache_rule(&self, bug: Mutation) -> bool {
-        self.has_cache_rules() && !self.options.has_planted_bug(bug)
     }
 
     /// Whether every member replicates its evictions (C2).

@@ -4,12 +4,13 @@
 //! without a size limit.
 
 use bytes::Bytes;
-use isochrone_gossip::{ANSWER_TOO_LONG, Call, CallError, ChannelReceiver, ChannelSender, PeerBytes, Traffic};
+use isochrone_gossip::{Call, CallError, ChannelReceiver, ChannelSender, PeerBytes, Traffic};
 use isochrone_ident::NodeId;
 use tokio::time::timeout;
 
 use crate::cluster::local::LocalNode;
 use crate::wire::error::ExchangeError;
+use crate::wire::refusal::PeerRefusal;
 use crate::wire::{self, ReplicationMessage};
 
 /// Small enough to fit the smallest frame, and to cross a slow link within a deadline.
@@ -68,7 +69,7 @@ impl LocalNode {
         let is_bulk = call.class == Traffic::Bulk;
         let piece_timeout = call.deadline.max(self.options.read_deadline);
         match self.mesh.ask(peer, call).await {
-            Err(CallError::Refused(reason)) if reason == ANSWER_TOO_LONG => {}
+            Err(error) if PeerRefusal::of(&error) == Some(PeerRefusal::ResponseTooLong) => {}
             Err(CallError::Deadline { sent: true })
                 if is_bulk && self.mesh.peers().get(peer).is_some_and(|peer| peer.link.is_healthy()) => {}
             response => return response.map_err(ExchangeError::from),

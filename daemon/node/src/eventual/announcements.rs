@@ -153,7 +153,7 @@ impl Announcements {
 
 impl StateExchange {
     /// Call this before a peer's record of a value is stored. Returns whether it lacks bytes that must then be fetched.
-    pub(super) fn note_announcement(&self, view: &ClusterView, peer: NodeId, placed: &Placed, record: &Record) -> bool {
+    pub(super) fn record_announcement(&self, view: &ClusterView, peer: NodeId, placed: &Placed, record: &Record) -> bool {
         let Placed { slot, ns, key, .. } = placed;
         if !is_announced(&self.local, view, ns) || view.neighbours.contains(&peer) {
             return lacks_bytes(record);

@@ -105,7 +105,7 @@ impl<'a> BatchBuilder<'a> {
             if let Some(request) = &logged.request {
                 gathered.answers.extend(self.stored_response(request)?);
             }
-            let is_cache = view.is_evictable(&logged.ns) && local.has_cache_rules();
+            let is_cache = view.is_evictable(&logged.ns);
             let bodies = if is_sent_as_delta(&logged) {
                 [None, self.delta_item(logged, &mut causes)?]
             } else if let Some(versions) = unsent.remove(&name) {
@@ -163,7 +163,7 @@ impl<'a> BatchBuilder<'a> {
         let unsent = |record: &Record| {
             // The state of an evictable counter may include an eviction.
             let own_part = record.as_typed().filter(|typed| !is_cache && !has_several_lives(typed)).and_then(|typed| typed.part_of(me));
-            let large = record.as_object().filter(|object| self.is_sent_as_changes(object));
+            let large = record.as_object().filter(|object| Self::is_sent_as_changes(object));
             let body = match (own_part, large) {
                 (Some(delta), _) => ItemBody::Delta { version: last, delta, causes: record.causes.clone() },
                 (None, Some(object)) if let Some(changes) = self.unsent_changes(record, object, [sent, since], last) => changes,
@@ -198,15 +198,15 @@ impl<'a> BatchBuilder<'a> {
         Ok([invalidation, Some(body)])
     }
 
-    fn is_sent_as_changes(&self, object: &RedisObject) -> bool {
-        !object.is_small() || (object.bytes() > WHOLE_BYTES_MAX && self.log.local.has_cache_rules())
+    fn is_sent_as_changes(object: &RedisObject) -> bool {
+        !object.is_small() || object.bytes() > WHOLE_BYTES_MAX
     }
 
     /// What has changed in a large Redis object since this stream last `sent` it, or since the peer certainly had it, whichever is later
     /// (R1). `None` if the peer needs all of it.
     fn unsent_changes(&self, record: &Record, object: &RedisObject, [sent, since]: [Hlc; 2], logged: Version) -> Option<ItemBody> {
         let me = self.log.local.id();
-        if !self.log.local.has_cache_rule(Mutation::ChangesWithoutBase) {
+        if self.log.local.options.has_planted_bug(Mutation::ChangesWithoutBase) {
             return Some(ItemBody::State(Record::of_object(object.changes_since(me, since)).caused_by(record.causes.clone())));
         }
         // If the write extends the deadline, the peer may have dropped the key by now. Sending it whole saves the pull.

@@ -104,7 +104,7 @@ impl BatchCommit<'_> {
         let Err(set) = self.states.store.commit_in_memory(set, || Box::new(|_| ())) else { return Ok(()) };
         let entries = set.entries.clone();
         match self.commit(set).await {
-            Err(WriteError::Full(_)) if self.states.local.has_cache_rule(Mutation::RejectWhenFull) => {}
+            Err(WriteError::Full(_)) if !self.states.local.options.has_planted_bug(Mutation::RejectWhenFull) => {}
             result => return result,
         }
         let (cached, durable): (Vec<_>, Vec<_>) = entries.into_iter().partition(|placed| placed.evictable);

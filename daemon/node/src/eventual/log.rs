@@ -28,7 +28,7 @@ pub(crate) struct OperationLog {
     pub(crate) head: watch::Sender<Sequence>,
     /// Changes whenever a peer has acknowledged more of the log.
     pub(crate) acknowledged: watch::Sender<()>,
-    pub(crate) refusals_of_peers: Mutex<BTreeMap<NodeId, String>>,
+    pub(crate) refusals_of_peers: Mutex<BTreeMap<NodeId, super::sender::StreamFailure>>,
     pub(crate) idle: IdleStreams,
     pub(crate) recovery: CacheRecovery,
     pub(crate) uses: KeyUses,

@@ -112,7 +112,7 @@ impl StateExchange {
             follow_up.to_evict.push((name_of(placed), record.version.hlc));
             return false;
         }
-        if source.is_some_and(|peer| self.note_announcement(view, peer, placed, record)) {
+        if source.is_some_and(|peer| self.record_announcement(view, peer, placed, record)) {
             follow_up.to_fetch.push(name_of(placed));
         }
         true
@@ -169,7 +169,7 @@ impl StateExchange {
     pub(crate) fn remainder_of(&self, Entry { ns, kind, record, .. }: &Entry) -> Option<Record> {
         let is_visible = self.local.flushes.after_flush(ns, record.clone()).is_visible(self.local.now(), EXPIRED_FOR_MS);
         let has_expired = !is_visible && oldest_write(record).is_some();
-        if !has_expired || !self.local.has_cache_rule(Mutation::KeepExpired) || self.local.view.load().is_evictable(ns) {
+        if !has_expired || self.local.options.has_planted_bug(Mutation::KeepExpired) || self.local.view.load().is_evictable(ns) {
             return None;
         }
         let is_collection = *kind != Kind::Value || record.as_object().is_some_and(|object| object.collection_kind().is_some());

@@ -15,7 +15,6 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use super::batch_builder::{BatchBuilder, GatheredBatch};
 use super::compression::BatchCompression;
 use super::idle_streams::IDLE_CLOSE;
-use crate::cluster::format::SMALL_WRITES;
 use crate::cluster::peers::wait_for_peer;
 use crate::eventual::cache::evictions;
 use crate::eventual::cache::uses::TAGS_PER_MESSAGE;
@@ -49,7 +48,25 @@ enum StreamCloseReason {
     /// The peer has needed nothing for a while.
     Idle,
     /// The stream failed, or the peer rejected a batch.
-    Broken(String),
+    Broken(StreamFailure),
+}
+
+/// Why a peer does not get all writes.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum StreamFailure {
+    #[error("the peer refused a batch: {0}")]
+    Refused(String),
+    #[error("{0}")]
+    Other(String),
+}
+
+impl From<ExchangeError> for StreamFailure {
+    fn from(error: ExchangeError) -> Self {
+        match error {
+            ExchangeError::BatchRefused(reason) => Self::Refused(reason),
+            other => Self::Other(other.to_string()),
+        }
+    }
 }
 
 /// One stream to one peer.
@@ -91,7 +108,7 @@ pub(crate) async fn replicate(context: Arc<OperationLog>, peer: NodeId) {
             StreamCloseReason::Broken(reason) => {
                 uses_sent_in = None;
                 let pause = backoff.after_stream(started.elapsed());
-                log_failure(&context, peer, &reason);
+                log_failure(&context, peer, reason);
                 wait_for_peer(&context.local, peer, pause.mul_f64(rng.random_range(0.5..1.0))).await;
             }
         }
@@ -99,11 +116,11 @@ pub(crate) async fn replicate(context: Arc<OperationLog>, peer: NodeId) {
 }
 
 /// Logs a failure, unless its reason is the same as last time.
-fn log_failure(context: &OperationLog, peer: NodeId, reason: &str) {
+fn log_failure(context: &OperationLog, peer: NodeId, reason: StreamFailure) {
     let mut refusals = lock(&context.refusals_of_peers);
-    if refusals.get(&peer).is_none_or(|known| known != reason) {
+    if refusals.get(&peer) != Some(&reason) {
         tracing::info!(%peer, %reason, "cannot replicate to this peer; keeping its writes in the log");
-        refusals.insert(peer, reason.to_owned());
+        refusals.insert(peer, reason);
     }
 }
 
@@ -114,7 +131,7 @@ async fn run_stream(context: &OperationLog, peer: NodeId, uses_sent_in: &mut Opt
     }
     let channel = match context.local.mesh.open(peer, wire::REPLICATE, Traffic::Foreground).await {
         Ok(channel) => channel,
-        Err(e) => return StreamCloseReason::Broken(e.to_string()),
+        Err(e) => return StreamCloseReason::Broken(ExchangeError::from(e).into()),
     };
     let (out, answers) = channel.split();
     let epoch = context.local.view.load().phase_number();
@@ -146,21 +163,21 @@ impl ReplicationStream<'_> {
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The uses come first, or the peer would evict keys in use to make space for the backlog.
         if let Err(reason) = self.send_uses().await.and(self.notify_lapse().await) {
-            return StreamCloseReason::Broken(reason.to_string());
+            return StreamCloseReason::Broken(reason.into());
         }
         loop {
             // A new replica would evict a hot key that arrives before its uses (C9).
             if self.uses_sent_in.is_some_and(|epoch| epoch != self.epoch)
                 && let Err(reason) = self.send_uses().await
             {
-                return StreamCloseReason::Broken(reason.to_string());
+                return StreamCloseReason::Broken(reason.into());
             }
             let gathers_until = self.sent_at + BATCH_INTERVAL_MIN;
             let gathers = !self.outstanding.is_empty() && Instant::now() < gathers_until;
             if !gathers {
                 let until = *head.borrow_and_update();
                 if let Err(reason) = self.send_up_to(until).await {
-                    return StreamCloseReason::Broken(reason.to_string());
+                    return StreamCloseReason::Broken(reason.into());
                 }
             }
             let heartbeat_at = self.last_heartbeat.1 + HEARTBEAT_INTERVAL_MIN;
@@ -168,20 +185,20 @@ impl ReplicationStream<'_> {
                 biased;
                 answer = answers.next() => match answer {
                     Some(Ok(bytes)) => if let Err(reason) = self.on_response(&bytes) {
-                        return StreamCloseReason::Broken(reason.to_string());
+                        return StreamCloseReason::Broken(reason.into());
                     },
-                    None => return StreamCloseReason::Broken("the peer closed the stream".to_owned()),
-                    Some(Err(reason)) => return StreamCloseReason::Broken(reason.to_string()),
+                    None => return StreamCloseReason::Broken(StreamFailure::Other("the peer closed the stream".to_owned())),
+                    Some(Err(reason)) => return StreamCloseReason::Broken(reason.into()),
                 },
                 _ = view.changed() => if let Some(ended) = self.check_view() { return ended },
                 _ = beat.tick() => {
                     if let Some(ended) = self.check_view() { return ended }
                     if self.is_idle() { return StreamCloseReason::Idle }
                     beat.reset_after(self.context.local.stream_heartbeat());
-                    if let Err(reason) = self.heartbeat().await { return StreamCloseReason::Broken(reason.to_string()) }
+                    if let Err(reason) = self.heartbeat().await { return StreamCloseReason::Broken(reason.into()) }
                 }
                 () = tokio::time::sleep_until(heartbeat_at), if self.sent > self.last_heartbeat.0 => {
-                    if let Err(reason) = self.heartbeat().await { return StreamCloseReason::Broken(reason.to_string()) }
+                    if let Err(reason) = self.heartbeat().await { return StreamCloseReason::Broken(reason.into()) }
                 }
                 () = tokio::time::sleep_until(gathers_until), if gathers => {}
                 _ = head.changed(), if !gathers && self.has_window_space() => {}
@@ -254,9 +271,7 @@ impl ReplicationStream<'_> {
     /// Traffic within a region is too cheap to be worth the CPU time.
     fn may_compress(&self, items: &[ReplicationItem]) -> bool {
         let view = self.context.local.view.load();
-        self.context.local.has_format(SMALL_WRITES)
-            && !view.neighbours.contains(&self.peer)
-            && !items.iter().any(|item| view.spec.replication(&item.ns).is_uncompressed)
+        !view.neighbours.contains(&self.peer) && !items.iter().any(|item| view.spec.replication(&item.ns).is_uncompressed)
     }
 
     /// Counts operations that the peer does not need as acknowledged, once all earlier ones are.
@@ -286,9 +301,8 @@ impl ReplicationStream<'_> {
                 lock(&self.context.delivery).skip(self.peer, through.min(self.sent));
                 if self.skipped_at.replace(Instant::now()).is_none() {
                     tracing::warn!(peer = %self.peer, "a peer's store is full; anti-entropy will deliver the durable writes that it skips");
-                    let reason =
-                        ExchangeError::BatchRefused("its store is full, so it accepts only deletes and evictable writes".to_owned());
-                    lock(&self.context.refusals_of_peers).insert(self.peer, reason.to_string());
+                    let reason = "its store is full, so it accepts only deletes and evictable writes".to_owned();
+                    lock(&self.context.refusals_of_peers).insert(self.peer, StreamFailure::Refused(reason));
                 }
                 self.on_acknowledged(through, epoch)
             }

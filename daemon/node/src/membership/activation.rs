@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use isochrone_council::Member;
-use isochrone_gossip::{Call, CallError, Liveness, PeerBytes};
+use isochrone_gossip::{Call, Liveness, PeerBytes};
 use isochrone_ident::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -18,8 +18,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::hooks::{Hooks, OriginHook};
 use crate::cluster::local::LocalNode;
+use crate::wire;
 use crate::wire::error::ExchangeError;
-use crate::wire::{self, NO_SERVICE};
 
 /// How long a daemon holds a request for a revision that is not active yet.
 const POLL_WAIT: Duration = Duration::from_secs(1);
@@ -44,8 +44,6 @@ pub(crate) struct ActiveFile {
 pub(crate) enum Unconfirmed {
     #[error("it is unreachable, and activates the file when it is back")]
     Unreachable,
-    #[error("it runs an older release, which activates the file without confirming it")]
-    OlderRelease,
     #[error("it has not activated the file within {} s, and keeps trying", .0.as_secs())]
     TimedOut(Duration),
     #[error("it keeps its previous origins: {0}")]
@@ -132,7 +130,6 @@ impl FileActivation {
             match tokio::time::timeout_at(end, self.poll(node, revision)).await {
                 Ok(Ok(active)) if active.revision >= revision => return active.error.map(Unconfirmed::Rejected).map_or(Ok(()), Err),
                 Ok(Ok(_)) => failure = Unconfirmed::TimedOut(wait),
-                Ok(Err(Unconfirmed::OlderRelease)) => return Err(Unconfirmed::OlderRelease),
                 Ok(Err(other)) => failure = other,
                 Err(_) => break,
             }
@@ -147,7 +144,6 @@ impl FileActivation {
         }
         match self.local.mesh.call(node, Call::new(wire::ACTIVATION, wire::encode(&revision), POLL_TIMEOUT)).await {
             Ok(response) => wire::decode(&response).map_err(|_| Unconfirmed::Unreachable),
-            Err(CallError::Refused(reason)) if reason.starts_with(NO_SERVICE) => Err(Unconfirmed::OlderRelease),
             Err(_) => Err(Unconfirmed::Unreachable),
         }
     }

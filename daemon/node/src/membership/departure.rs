@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use isochrone_command::admin::{DepartureOrder, DepartureProgress, OperatorRefusal};
 use isochrone_council::Council;
-use isochrone_gossip::{Call, CallError, Mesh, Refused};
+use isochrone_gossip::{Call, Mesh, Refused};
 use isochrone_ident::{NodeId, lock};
 use isochrone_replica::Delivery;
 use isochrone_store::{Durability, FactKey, Store, WriteSet};
@@ -28,7 +28,6 @@ use super::removal::{POLL_INTERVAL, move_out, slots_moving, undelivered};
 use crate::cluster::identity::{self, IdentityError};
 use crate::options::{Mutation, NodeOptions};
 use crate::redis::RedisPath;
-use crate::wire::NO_SERVICE;
 use crate::wire::{self, departure::DepartureRequest, departure::DepartureResponse};
 
 const INTENT: FactKey = FactKey::fixed("departure");
@@ -98,9 +97,6 @@ impl OwnDeparture {
         }
         match self.mesh.ask(node, Call::new(wire::DEPARTURE, wire::encode(&DepartureRequest::from(order)), self.deadline)).await {
             Ok(bytes) => wire::read::<DepartureResponse>(&bytes).map_err(|error| OperatorRefusal::Internal(error.to_string()))?.into(),
-            Err(CallError::Refused(reason)) if reason.contains(NO_SERVICE) => {
-                Err(OperatorRefusal::NotBuilt(format!("at node {node}, leaving")))
-            }
             Err(error) => Err(OperatorRefusal::OutcomeUnknown(format!("node {node} did not respond ({error})"))),
         }
     }

@@ -112,11 +112,7 @@ impl ClusterMembership {
         }
         let deadline = self.local.options.propose_deadline * 2;
         let call = Call { service: wire::DRAIN, class: Traffic::Foreground, deadline, body: wire::encode(&request), retries: false };
-        match self.local.mesh.ask(node, call).await {
-            // The first release does not have this service, and accepts writes until it is removed.
-            Err(isochrone_gossip::CallError::Refused(reason)) if reason.contains(wire::NO_SERVICE) => Ok(0),
-            response => Ok(wire::read::<DrainResponse>(&response?)?.left),
-        }
+        Ok(wire::read::<DrainResponse>(&self.local.mesh.ask(node, call).await?)?.left)
     }
 
     /// Serves [`wire::DRAIN`] for the daemon that is about to remove this one.

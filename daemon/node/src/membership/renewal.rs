@@ -19,7 +19,6 @@ use isochrone_quorum::{Act, Change, Content, Expect, KeyName, Outcome, Proposal,
 use serde::{Deserialize, Serialize};
 
 use crate::wire;
-use crate::wire::NO_SERVICE;
 
 /// The retry window of a write of a secret, in milliseconds (Q11).
 const WRITE_WINDOW_MS: u64 = 10_000;
@@ -157,7 +156,7 @@ impl<R: Registers> RenewalContext<'_, R> {
     }
 
     /// Serves [`wire::RENEW`]: signs a member's next certificate.
-    pub(crate) async fn answer(self, from: &PeerIdentity, public_key: &[u8]) -> Result<Bytes, Refused> {
+    pub(crate) async fn serve_renewal(self, from: &PeerIdentity, public_key: &[u8]) -> Result<Bytes, Refused> {
         self.sign(from, public_key).await.map(Bytes::from).map_err(|error| Refused(error.to_string()))
     }
 
@@ -175,7 +174,6 @@ impl<R: Registers> RenewalContext<'_, R> {
                     Err(error @ AdoptError::Write(..)) => return Err(error.into()),
                     Err(error) => error.to_string(),
                 },
-                Err(CallError::Refused(why)) if why.contains(NO_SERVICE) => continue,
                 Err(CallError::Refused(why)) => why,
                 Err(error) => error.to_string(),
             };

@@ -40,8 +40,6 @@ struct ValidatedFile {
     required_level: Option<(u32, String)>,
     /// The same level for the current file.
     current_level: u32,
-    /// Whether this file has `removed_namespaces` and the current one does not.
-    needs_erasure_support: bool,
     /// The names that leave `removed_namespaces`.
     released: Vec<Namespace>,
 }
@@ -103,9 +101,6 @@ impl AdminService {
     async fn check_members(&self, file: &ValidatedFile) -> Result<(), OperatorRefusal> {
         if let Some((level, feature)) = file.required_level.as_ref().filter(|_| file.is_changed) {
             self.require_file_level(*level, feature, file.current_level).await?;
-        }
-        if file.needs_erasure_support {
-            self.require_erasure_support().await?;
         }
         self.require_erased(&file.released).await
     }
@@ -176,7 +171,6 @@ fn validate(
         warnings,
     ]
     .concat();
-    let needs_erasure_support = spec.has_removed_namespaces() && !current.has_removed_namespaces();
     let released = current.removed_namespaces().difference(spec.removed_namespaces()).cloned().collect();
     Ok(ValidatedFile {
         required_level: spec.required_level(&stored),
@@ -188,7 +182,6 @@ fn validate(
         changes,
         is_changed,
         lines,
-        needs_erasure_support,
         released,
     })
 }

@@ -8,14 +8,14 @@ use futures_util::future::join_all;
 use isochrone_command::admin::OperatorRefusal;
 use isochrone_config::ClusterSpec;
 use isochrone_council::Member;
-use isochrone_gossip::{Call, CallError, Liveness};
+use isochrone_gossip::{Call, Liveness};
 use isochrone_ident::NodeId;
 use tokio::time::{Instant, sleep};
 
 use super::AdminService;
 use super::apply::name;
 use crate::cluster::local::LocalNode;
-use crate::wire::{self, NO_SERVICE};
+use crate::wire;
 
 /// The longest wait for a member to report its level.
 const PROBE_WAIT: Duration = Duration::from_secs(3);
@@ -67,15 +67,6 @@ async fn level_at(local: &LocalNode, node: NodeId) -> Option<u32> {
 }
 
 async fn probe(local: &LocalNode, node: NodeId, end: Instant) -> Option<u32> {
-    let call = |service, body| local.mesh.call(node, Call::new(service, body, end.saturating_duration_since(Instant::now())));
-    let is_unknown = |error: &CallError| matches!(error, CallError::Refused(reason) if reason.starts_with(NO_SERVICE));
-    match call(wire::FILE_LEVEL, Bytes::new()).await {
-        Ok(response) => wire::decode(&response).ok(),
-        // Level 1 came with the service that confirms activations.
-        Err(error) if is_unknown(&error) => match call(wire::ACTIVATION, wire::encode(&0_u64)).await {
-            Ok(_) => Some(1),
-            Err(error) => is_unknown(&error).then_some(0),
-        },
-        Err(_) => None,
-    }
+    let call = Call::new(wire::FILE_LEVEL, Bytes::new(), end.saturating_duration_since(Instant::now()));
+    wire::decode(&local.mesh.call(node, call).await.ok()?).ok()
 }

@@ -8,13 +8,11 @@ use isochrone_command::admin::OperatorRefusal;
 use isochrone_council::Member;
 use isochrone_gossip::CallError;
 use isochrone_ident::Namespace;
-use isochrone_quorum::sagas_namespace;
 use tokio::time::{Instant, sleep};
 
 use super::AdminService;
 use super::apply::name;
 use crate::erasure::Erasure;
-use crate::wire::NO_SERVICE;
 
 /// The longest wait for erasure. With the default deadlines, it is enough for a namespace that was empty.
 const ERASURE_WAIT: Duration = Duration::from_secs(12);
@@ -23,17 +21,6 @@ const POLL_PAUSE: Duration = Duration::from_millis(250);
 type Reports = Vec<(Member, Result<Erasure, CallError>)>;
 
 impl AdminService {
-    /// A daemon of an older release cannot read a file with `removed_namespaces`, and would lose its tokens and origins.
-    pub(super) async fn require_erasure_support(&self) -> Result<(), OperatorRefusal> {
-        // Any response shows that the member has the service.
-        let reports = self.reports_on(sagas_namespace()).await;
-        obstacles(reports.iter().filter(|(_, report)| report.is_err())).map_or(Ok(()), |why| {
-            Err(OperatorRefusal::Conflict(format!(
-                "older releases cannot read `removed_namespaces`, and {why}: upgrade, restart or remove these daemons first"
-            )))
-        })
-    }
-
     /// Waits until no member has anything left of these namespaces.
     pub(super) async fn require_erased(&self, namespaces: &[Namespace]) -> Result<(), OperatorRefusal> {
         let end = Instant::now() + ERASURE_WAIT;
@@ -59,10 +46,10 @@ impl AdminService {
 fn why_not_erased(reports: &Reports) -> Option<String> {
     // Under different epochs, a strong key could have moved from a member that reported late to one that reported early.
     let epochs: BTreeSet<_> = reports.iter().filter_map(|(_, report)| report.as_ref().ok().copied()).collect();
-    obstacles(reports.iter()).or_else(|| (epochs.len() > 1).then(|| "slots are moving".to_owned()))
+    obstacles(reports).or_else(|| (epochs.len() > 1).then(|| "slots are moving".to_owned()))
 }
 
-fn obstacles<'a>(reports: impl Iterator<Item = &'a (Member, Result<Erasure, CallError>)>) -> Option<String> {
+fn obstacles(reports: &Reports) -> Option<String> {
     let describe = |(member, report): &(Member, Result<Erasure, CallError>)| {
         let state = match report {
             Ok(Erasure::Done(..)) => return None,
@@ -70,11 +57,10 @@ fn obstacles<'a>(reports: impl Iterator<Item = &'a (Member, Result<Erasure, Call
             Ok(Erasure::HoldsKeys) => "still holds keys",
             Ok(Erasure::SlotsMoving) => "is moving slots",
             Ok(Erasure::Draining) => "is waiting for writes in flight",
-            Err(CallError::Refused(reason)) if reason.starts_with(NO_SERVICE) => "runs an older release",
             Err(CallError::Refused(reason)) => return Some(format!("{} failed: {reason}", name(member))),
             Err(_) => "is unreachable",
         };
         Some(format!("{} {state}", name(member)))
     };
-    Some(reports.filter_map(describe).collect::<Vec<_>>().join(", ")).filter(|text| !text.is_empty())
+    Some(reports.iter().filter_map(describe).collect::<Vec<_>>().join(", ")).filter(|text| !text.is_empty())
 }

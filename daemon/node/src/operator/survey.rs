@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use isochrone_command::admin::HealthSummary;
 use isochrone_gossip::{CallError, Refused, ServiceId};
 
-/// The peer service that returns a daemon's report. Older releases reject it.
+/// The peer service that returns a daemon's report.
 pub(crate) const SURVEY: ServiceId = ServiceId(20);
 
 /// Handles a survey request. Returns `None` if it does not understand the request.
@@ -21,7 +21,7 @@ pub enum SurveyError {
     /// The member is unreachable, so no request was sent.
     #[error("there is no working connection to it")]
     NoLink,
-    /// The member does not have the survey service.
+    /// Never returned, because every supported release has the survey service.
     #[error("it runs an older release, which does not support reports")]
     OlderRelease,
     /// The response could not be decoded.

@@ -17,7 +17,6 @@ use super::keyspace::BatchKey;
 use super::records;
 use super::router::KeyPlace;
 use super::shape::borrowed;
-use crate::cluster::format::REDIS_LISTS;
 use crate::options::Mutation;
 use crate::strong::journal::WriteSteps;
 
@@ -59,7 +58,7 @@ impl Execution<'_> {
                 step_bytes += value.as_ref().map_or(0, Bytes::len);
                 // Deleting a missing key is no write, so the steps before it would be lost.
                 let leaves_write = is_stored || self.keys.keys[0].loaded.entry.is_some();
-                fits &= leaves_write && step_bytes <= STEP_BYTES_MAX && self.path.local.has_format(REDIS_LISTS);
+                fits &= leaves_write && step_bytes <= STEP_BYTES_MAX;
                 step = Some(value);
             }
             let (Some(ran), true) = (ran, fits) else {

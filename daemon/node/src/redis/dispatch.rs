@@ -91,7 +91,7 @@ impl RedisPath {
             tokio::time::sleep(HAND_OVER_POLL).await;
         }
         let routed = self.route(&batch.database, &BatchShape::of(&batch.commands, &batch.watched))?;
-        let is_divisible = !(batch.is_transaction && self.local.has_cache_rule(Mutation::NoHomeLocks));
+        let is_divisible = !batch.is_transaction || self.local.options.has_planted_bug(Mutation::NoHomeLocks);
         match routed.0 {
             Route::Several if is_divisible && (batch.commands.len() > 1 || !batch.watched.is_empty()) => {
                 drop(routed);
@@ -277,7 +277,7 @@ impl RedisPath {
     }
 
     fn split_by_home(&self, view: &ClusterView, batch: &RedisBatch) -> Option<BTreeMap<NodeId, HomePart>> {
-        if !self.local.has_cache_rule(Mutation::NoHomeLocks) {
+        if self.local.options.has_planted_bug(Mutation::NoHomeLocks) {
             return None;
         }
         let spec = view.namespace(&batch.database.namespace)?;

@@ -219,7 +219,7 @@ impl RedisPath {
     }
 
     pub(super) fn allows_fast_path(&self, view: &ClusterView, database: &RedisDatabase) -> bool {
-        self.formats.allows_redis() && !self.local.is_out_of_cluster() && view.may_keep(database.namespaces())
+        self.local.knows_format() && !self.local.is_out_of_cluster() && view.may_keep(database.namespaces())
     }
 
     fn try_command(&self, view: &ClusterView, fast: FastCommand<'_>, options: FastOptions) -> Option<CommandResult> {

@@ -104,7 +104,7 @@ impl AwayHomes {
 
 impl RedisPath {
     pub(super) fn hands_over(&self) -> bool {
-        self.local.has_cache_rule(Mutation::NoHandOver)
+        !self.local.options.has_planted_bug(Mutation::NoHandOver)
     }
 
     fn has_peers(&self) -> bool {

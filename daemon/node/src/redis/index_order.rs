@@ -83,7 +83,7 @@ impl PipelineRound {
 
 impl RedisPath {
     pub(super) fn orders_indexes(&self) -> bool {
-        self.local.has_cache_rule(Mutation::IndexBeforeEntry)
+        !self.local.options.has_planted_bug(Mutation::IndexBeforeEntry)
     }
 
     /// Commits each home's commands, and returns the results in the order of `parts`. Parts that write the same kinds run concurrently.

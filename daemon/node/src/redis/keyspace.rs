@@ -24,7 +24,6 @@ use super::local::{KeyAccess, LoadedKey};
 use super::records;
 use super::router::{KeyPlace, KeyRouter};
 use super::views::loaded_bytes;
-use crate::cluster::format::REDIS_LISTS;
 use crate::cluster::slot_locks::SlotGuard;
 
 /// What a batch needs for a key besides its name and its record.
@@ -439,16 +438,13 @@ impl Keyspace for BatchKeys<'_> {
     }
 
     fn list_refusal(&self, key: &[u8]) -> Option<&'static str> {
-        if !self.is_strong(key) {
-            Some(
-                "lists and blocking pops need a strong key. Select a strong database, or add a pattern for the key to `strong_keys` of its \
-                 [[redis_database]] in the cluster file",
-            )
-        } else if !self.router.path.local.has_format(REDIS_LISTS) {
-            Some("lists need cluster format 7. Upgrade all daemons, and run `isochrone upgrade finish`")
-        } else {
-            None
+        if self.is_strong(key) {
+            return None;
         }
+        Some(
+            "lists and blocking pops need a strong key. Select a strong database, or add a pattern for the key to `strong_keys` of its \
+             [[redis_database]] in the cluster file",
+        )
     }
 
     fn stored_bytes(&self, key: &[u8]) -> usize {

@@ -17,7 +17,6 @@ use super::local::LoadedKey;
 use super::router::{KeyPlace, KeyRouter};
 use super::{RedisPath, records, strong};
 use crate::cluster::format::INDEXED_COLLECTIONS;
-use crate::cluster::format::REDIS_LISTS;
 use crate::cluster::view::ClusterView;
 use crate::eventual::find::KeyLookup;
 use crate::options::Mutation;
@@ -236,7 +235,7 @@ impl<'a> Execution<'a> {
 
     /// A batch that only reads takes no locks in other regions, where they would be held for a long round trip.
     fn locks_at(&self, home: NodeId) -> bool {
-        self.path.local.has_cache_rule(Mutation::NoHomeLocks)
+        !self.path.local.options.has_planted_bug(Mutation::NoHomeLocks)
             && (self.shape.may_write || self.path.is_in_region(self.keys.router.view, home))
     }
 
@@ -303,11 +302,8 @@ impl<'a> Execution<'a> {
         home: NodeId,
         keys: Vec<LoadedKey<'a>>,
         placeholders: &BTreeSet<Key>,
-        mut options: LockOptions,
+        options: LockOptions,
     ) -> Result<bool, Interruption> {
-        if options.wanted == WantedRecords::ForDelete && !self.path.local.has_format(REDIS_LISTS) {
-            options.wanted = WantedRecords::Whole;
-        }
         let ns = &self.keys.router.database.namespace;
         let mut keys = keys;
         keys.sort_by_key(|loaded| loaded.slot);

@@ -139,7 +139,7 @@ impl RedisPath {
     /// Loads what has been found in the local store.
     pub(super) fn load_found(&self, loaded: &mut LoadedKey<'_>, found: Lookup, stable: Hlc) -> Result<(), Refusal> {
         loaded.stable = stable;
-        loaded.is_replicated = self.local.has_cache_rules() && self.local.view.load().members.len() > 1;
+        loaded.is_replicated = self.local.view.load().members.len() > 1;
         match found {
             Lookup::Indexed(snapshot) => self.load_collection(loaded, snapshot)?,
             found => self.load_record(loaded, found.in_memory().flatten()),
@@ -292,7 +292,7 @@ impl RedisPath {
     fn record_after(&self, loaded: &mut LoadedKey<'_>, effect: Effect, stamp: &EditStamp) -> Option<Record> {
         let held = loaded.record.take();
         let has_bug = |bug| self.local.options.has_planted_bug(bug);
-        let spares_unseen = loaded.is_replicated || (loaded.lacks_replica && self.local.has_cache_rules());
+        let spares_unseen = loaded.is_replicated || loaded.lacks_replica;
         match effect {
             Effect::Replace(entry) if loaded.fill.is_some() => {
                 let value = CachedValue { live: records::live_of(&entry), tags: Vec::new(), stale_window_ms: 0, fill: loaded.fill.take() };

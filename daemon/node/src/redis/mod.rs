@@ -85,7 +85,7 @@ use self::shape::command_of;
 use self::statistics::DatabaseCounts;
 use self::subscriptions::PeerSubscriptions;
 use self::views::CollectionViews;
-use crate::cluster::format::{CACHE_DATABASES, INDEXED_COLLECTIONS, REDIS_LISTS};
+use crate::cluster::format::{CACHE_DATABASES, INDEXED_COLLECTIONS};
 use crate::cluster::local::{LocalNode, REACHABILITY_POLL};
 use crate::cluster::slot_locks::SlotLocks;
 use crate::cluster::view::ClusterView;
@@ -207,7 +207,7 @@ fn spec_of<'a>(view: &'a ClusterView, ns: &Namespace) -> Result<&'a NamespaceSpe
 impl RedisPath {
     fn limits(&self, spec: &NamespaceSpec) -> Limits {
         let mut limits = Limits::default();
-        limits.key_bytes = if self.local.has_format(REDIS_LISTS) { Key::LONG_BYTES_MAX } else { Key::BYTES_MAX };
+        limits.key_bytes = Key::LONG_BYTES_MAX;
         limits.allows_empty_key = false;
         limits.members = if self.local.has_format(INDEXED_COLLECTIONS) { ELEMENTS_MAX } else { UNINDEXED_ELEMENTS_MAX };
         limits.value_bytes = spec.value_bytes_max(ByteSize::bytes(self.local.options.value_bytes)).as_usize();
@@ -229,13 +229,9 @@ impl RedisPath {
         if self.local.is_out_of_cluster() || !self.local.is_member() {
             return Err(Refusal::NotReady { detail: "it is not a member of a cluster".into() });
         }
-        if !self.formats.allows_redis() {
+        if !self.local.knows_format() {
             // A daemon that has just joined learns the format from the others.
             let _ = tokio::time::timeout(FORMAT_WAIT, Box::pin(self.formats.survey(&self.local.mesh, &self.local.council))).await;
-        }
-        if !self.formats.allows_redis() {
-            let detail = "Redis commands need cluster format 3: upgrade all daemons, and run `isochrone upgrade finish`";
-            return Err(Refusal::NotReady { detail: detail.into() });
         }
         if is_cache_database(database.namespace.as_str()) && !self.local.has_format(CACHE_DATABASES) {
             let detail = "this database needs cluster format 8: upgrade all daemons, and run `isochrone upgrade finish`";

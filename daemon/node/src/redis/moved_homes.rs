@@ -54,7 +54,7 @@ impl RedisPath {
         loop {
             let view = self.local.view.load_full();
             let earlier = self.state.handed_over.load_full();
-            if !Arc::ptr_eq(&earlier.placement, &view.placement) && self.local.has_cache_rule(Mutation::MoveWithoutHandOver) {
+            if !Arc::ptr_eq(&earlier.placement, &view.placement) && !self.local.options.has_planted_bug(Mutation::MoveWithoutHandOver) {
                 let mut homes = BTreeSet::new();
                 for (before, after) in view.layout_changes(&earlier) {
                     homes.extend(Slot::all().flat_map(|slot| self.new_homes(&view, before, after, slot)));

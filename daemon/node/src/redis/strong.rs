@@ -19,7 +19,6 @@ use tokio::time::Instant;
 
 use super::local::LoadedKey;
 use super::{BATCH_TIMEOUT, RedisPath, records};
-use crate::cluster::format::REDIS_LISTS;
 use crate::strong::journal::WriteSteps;
 use crate::strong::values::StrongWriteOptions;
 
@@ -59,8 +58,7 @@ impl RedisPath {
                 return Err(Refusal::DeadlineBefore);
             }
         };
-        // An older daemon may check the version, and has the same one for all missing keys.
-        if served.object.is_none() && self.local.has_format(REDIS_LISTS) {
+        if served.object.is_none() {
             loaded.missing_since = revision;
         }
         self.load_object(loaded, served.object);
@@ -69,9 +67,7 @@ impl RedisPath {
 
     pub(crate) fn can_block_on(&self, database: &RedisDatabase, keys: &[Key]) -> bool {
         let view = self.local.view.load();
-        keys.iter().all(|key| view.is_strong(database.namespace_of(key.as_bytes())))
-            && check_key_limits(&Vec::from_iter(keys)).is_ok()
-            && self.local.has_format(REDIS_LISTS)
+        keys.iter().all(|key| view.is_strong(database.namespace_of(key.as_bytes()))) && check_key_limits(&Vec::from_iter(keys)).is_ok()
     }
 
     pub(super) fn owner_of(&self, ns: &Namespace, slot: Slot) -> Option<NodeId> {

@@ -20,7 +20,6 @@ use tokio::time::{sleep, timeout};
 
 use super::RedisPath;
 use super::messages::{SubscriberCount, SubscriptionUpdate};
-use crate::cluster::format::REDIS_LISTS;
 use crate::cluster::local::stopped;
 use crate::wire;
 
@@ -110,7 +109,7 @@ impl RedisPath {
     pub(crate) async fn share_subscriptions(&self) {
         self.find_event_listeners(&lock(&self.state.peer_subscriptions.counts));
         let view = self.local.view.load_full();
-        if view.neighbours.is_empty() || !self.local.has_format(REDIS_LISTS) {
+        if view.neighbours.is_empty() {
             return;
         }
         let version = *self.state.channels.version().borrow();
@@ -132,8 +131,7 @@ impl RedisPath {
             let has_subscribers = !self.state.channels.is_empty();
             for peer in self.local.others() {
                 let is_behind = self.state.peer_subscriptions.acknowledged.borrow().get(&peer).is_some_and(|known| *known < current);
-                let is_possible = self.local.has_format(REDIS_LISTS) && self.local.mesh.is_connected(peer);
-                if (has_subscribers || is_behind) && is_possible && streaming.insert(peer) {
+                if (has_subscribers || is_behind) && self.local.mesh.is_connected(peer) && streaming.insert(peer) {
                     let path = &self;
                     streams.push(async move {
                         if path.stream_subscriptions(peer).await.is_none() {

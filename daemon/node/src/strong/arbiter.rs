@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use isochrone_gossip::{Call, CallError, PeerBytes, Traffic};
+use isochrone_gossip::{Call, PeerBytes, Traffic};
 use isochrone_ident::{Namespace, NodeId, lock};
 use isochrone_placement::slot_of;
 use isochrone_quorum::{Committed, FailureReason, KeyName, PendingCleanup, TransactionAnswer, TransactionFailure, TransactionRequest};
@@ -21,6 +21,7 @@ use crate::options::Mutation;
 use crate::strong::path::StrongPath;
 use crate::wire;
 use crate::wire::error::ExchangeError;
+use crate::wire::refusal::PeerRefusal;
 
 /// How long a key counts as contended after the last sign of contention.
 const CONTENTION_TTL: Duration = Duration::from_secs(5);
@@ -138,9 +139,10 @@ impl StrongPath {
             biased;
             answer = self.local.mesh.ask(arbiter, call) => match answer {
                 Ok(bytes) => wire::read(&bytes).map_err(|_| true),
-                // The peer runs an earlier release, or does not accept writes.
-                Err(CallError::Refused(reason)) => Err(reason == isochrone_gossip::ANSWER_TOO_LONG),
-                Err(error) => Err(!error.is_unsent()),
+                Err(error) => match PeerRefusal::of(&error) {
+                    Some(refusal) => Err(refusal == PeerRefusal::ResponseTooLong),
+                    None => Err(!error.is_unsent()),
+                },
             },
             () = gone => Err(true),
         }

@@ -1,11 +1,7 @@
 //! Until an operator finishes an upgrade, nothing is written that the previous release cannot read.
 //!
-//! ```text
-//!   bootstrap, `upgrade finish`, another member --> stage (a fact in the store) --> idempotency key scope (`retries`)
-//!                                                                               --> Redis commands, and the C rules
-//!                                                                               --> cache files
-//!                                                                               --> split records, and smaller replication
-//! ```
+//! The *stage* holds the cluster format that may be written. It is a fact in the store, and is raised by a bootstrap, by `upgrade finish`
+//! and by another member's stage. Only 0.5.0 may run beside this release, so the format of 0.5.0 is always allowed.
 //!
 //! The stage is not in the council's log, because an older daemon could not apply a command that it does not know.
 
@@ -21,18 +17,19 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use isochrone_command::admin::{OperatorRefusal, UpgradeReport, UpgradeState};
 use isochrone_council::{Council, CouncilId};
-use isochrone_gossip::{Call, CallError, Mesh, PeerBytes, Refused};
-use isochrone_ident::{NodeId, WallClock, WallMicros, lock};
+use isochrone_gossip::{Call, Mesh, PeerBytes, Refused};
+use isochrone_ident::{NodeId, WallClock, lock};
 use isochrone_store::internal::ReplicaStore;
 use isochrone_store::{Durability, FactKey, Store, WriteError, WriteSet};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::retries::IdempotentRequest;
 use self::stage::UpgradeStage;
-use crate::cluster::format::{CACHE_FILES, FORMAT_MAX, INDEXED_COLLECTIONS, REDIS_OBJECTS, SMALL_WRITES};
+use crate::cluster::format::{FORMAT_MAX, INDEXED_COLLECTIONS};
 use crate::cluster::identity::{self, IdentityError};
 use crate::options::NodeOptions;
-use crate::wire::{self, NO_SERVICE};
+use crate::wire;
+use crate::wire::refusal::PeerRefusal;
 
 const STAGE: FactKey = FactKey::fixed("upgrade");
 static BUILD_COMMIT: std::sync::OnceLock<&str> = std::sync::OnceLock::new();
@@ -73,7 +70,7 @@ struct ReleaseInfo {
 #[derive(Debug)]
 enum PeerRelease {
     Reported(ReleaseInfo),
-    /// The member does not have the upgrade service.
+    /// The member does not have the upgrade service, so it is older than 0.3.0.
     Older,
 }
 
@@ -81,7 +78,6 @@ enum PeerRelease {
 pub(crate) struct FormatGate {
     store: Store,
     wall: WallClock,
-    started: WallMicros,
     /// Updated only after the stage is on disk.
     stage: std::sync::Mutex<UpgradeStage>,
     /// Follows `stage`, for the fast path.
@@ -96,43 +92,39 @@ pub(crate) struct FormatGate {
 
 impl FormatGate {
     /// Loads the stage from the store. Call it before anything is written to the store.
-    pub(crate) fn load(store: &Store, wall: &WallClock, options: &NodeOptions) -> Result<Arc<Self>, IdentityError> {
+    pub(crate) async fn load(store: &Store, wall: &WallClock, options: &NodeOptions) -> Result<Arc<Self>, IdentityError> {
         let stage = identity::read(store, &STAGE, "cluster format")?.unwrap_or(UpgradeStage::UNKNOWN);
         if stage.format > FORMAT_MAX {
             return Err(IdentityError::NewerFormat(stage.format));
         }
         activate_stage(store, stage);
-        Ok(Arc::new(Self {
+        let gate = Arc::new(Self {
             store: store.clone(),
             wall: Arc::clone(wall),
-            started: wall(),
             format: Arc::new(AtomicU32::new(stage.format)),
             stage: stage.into(),
             raising: tokio::sync::Mutex::default(),
             deadline: options.propose_deadline,
             pause: options.backoff.1,
             retry_window_ms: options.idempotency_ttl.as_millis() as u64 + options.clock.ahead_ms_max,
-        }))
+        });
+        // A new daemon first asks the members, in `follow`.
+        if identity::has_run(store)? {
+            gate.raise(stage.supported(wall())).await?;
+        }
+        // This starts the migration of the evictable keys that an older release has stored.
+        store.allow_cache_files(true);
+        Ok(gate)
     }
 
     fn stage(&self) -> UpgradeStage {
         *lock(&self.stage)
     }
 
-    /// Whether every member can read what Redis commands write.
-    pub(crate) fn allows_redis(&self) -> bool {
-        self.format.load(Ordering::Acquire) >= REDIS_OBJECTS
-    }
-
-    /// Whether evictable keys are written to the cache, where their namespace's settings apply.
-    pub(crate) fn has_cache_files(&self) -> bool {
-        self.stage().format >= CACHE_FILES
-    }
-
     /// Merges a stage into this daemon's; it takes effect once it is on disk.
     async fn raise(&self, heard: UpgradeStage) -> Result<(), WriteError> {
         let _raising = self.raising.lock().await;
-        let stage = self.stage().merge(UpgradeStage { format: heard.format.min(FORMAT_MAX), ..heard });
+        let stage = self.stage().merge(heard).at_most(FORMAT_MAX);
         if stage != self.stage() {
             let facts = vec![(STAGE, Some(wire::encode(&stage)))];
             self.store.commit(WriteSet { facts, durability: Durability::AtOnce, ..WriteSet::default() }).await?;
@@ -145,7 +137,7 @@ impl FormatGate {
 
     /// Enables the newest format when this daemon bootstraps a cluster. A new cluster has no release to downgrade to.
     pub(crate) async fn bootstrap(&self) -> Result<(), WriteError> {
-        self.raise(UpgradeStage { format: FORMAT_MAX, ..UpgradeStage::UNKNOWN }).await
+        self.raise(UpgradeStage::of(FORMAT_MAX)).await
     }
 
     fn release_info(&self, council: CouncilId) -> Bytes {
@@ -164,14 +156,8 @@ impl FormatGate {
 
     /// Exchanges stages with one member. Returns `None` on failure.
     async fn exchange(&self, mesh: &Mesh, council: CouncilId, member: NodeId) -> Option<PeerRelease> {
-        let ask = |service, body| mesh.ask(member, Call::new(service, body, self.deadline));
-        let response = match ask(wire::UPGRADE, self.release_info(council)).await {
-            Err(CallError::Refused(reason)) if reason.starts_with(NO_SERVICE) => {
-                // Only the first release also lacks the journal service. The second rejects the empty request with another reason.
-                let Err(CallError::Refused(reason)) = ask(wire::JOURNAL, Bytes::new()).await else { return None };
-                self.raise(UpgradeStage { has_met_first_release: reason.starts_with(NO_SERVICE), ..UpgradeStage::UNKNOWN }).await.ok()?;
-                return Some(PeerRelease::Older);
-            }
+        let response = match mesh.ask(member, Call::new(wire::UPGRADE, self.release_info(council), self.deadline)).await {
+            Err(error) if PeerRefusal::of(&error) == Some(PeerRefusal::NoService) => return Some(PeerRelease::Older),
             response => wire::read::<ReleaseInfo>(&response.ok()?).ok()?,
         };
         self.raise(response.stage).await.ok()?;
@@ -194,8 +180,7 @@ impl FormatGate {
             UpgradeState::Finished => return Ok(before),
             UpgradeState::Ready => {}
         }
-        let finished = UpgradeStage { format: FORMAT_MAX, finished_at: (self.wall)(), ..UpgradeStage::UNKNOWN };
-        self.raise(finished).await.map_err(|error| OperatorRefusal::OutcomeUnknown(error.to_string()))?;
+        self.raise(UpgradeStage::of(FORMAT_MAX)).await.map_err(|error| OperatorRefusal::OutcomeUnknown(error.to_string()))?;
         tracing::info!(format = FORMAT_MAX, "an operator has finished the upgrade");
         Ok(self.survey(mesh, council).await)
     }
@@ -208,7 +193,12 @@ impl FormatGate {
         while council.state().members.is_empty() && changed.changed().await.is_ok() {}
         while self.stage().format < FORMAT_MAX {
             changed.mark_unchanged();
-            let all_responded = self.survey(&mesh, &council).await.members.iter().all(|member| member.release.is_some());
+            let members = self.survey(&mesh, &council).await.members;
+            for member in members.iter().filter(|member| report::is_unsupported(member)) {
+                tracing::error!(node = %member.node, region = %member.region, "a member {}", report::UNSUPPORTED);
+            }
+            let is_raised = self.raise(self.stage().supported((self.wall)())).await.is_ok();
+            let all_responded = is_raised && members.iter().all(|member| member.release.is_some());
             tokio::time::sleep(self.pause).await;
             if all_responded {
                 let _ = tokio::time::timeout(self.pause * IDLE_POLL_FACTOR, changed.changed()).await;
@@ -218,9 +208,7 @@ impl FormatGate {
 }
 
 fn activate_stage(store: &Store, stage: UpgradeStage) {
-    store.allow_split_records(stage.format >= SMALL_WRITES);
     store.allow_indexed_collections(stage.format >= INDEXED_COLLECTIONS);
-    store.allow_cache_files(stage.format >= CACHE_FILES);
     metrics::gauge!("isochrone_node_cluster_format").set(stage.format);
 }
 

@@ -4,7 +4,14 @@ use isochrone_command::admin::{MemberRelease, UpgradeReport, UpgradeState};
 use isochrone_council::Member;
 
 use super::PeerRelease;
-use crate::cluster::format::FORMAT_MAX;
+use crate::cluster::format::{FORMAT_MAX, FORMAT_MIN};
+
+pub(super) const UNSUPPORTED: &str = "runs a release before 0.5.0, which does not work beside this one: stop it now, and upgrade it";
+
+/// Whether a member has responded, and cannot read the oldest format that this release writes.
+pub(super) fn is_unsupported(member: &MemberRelease) -> bool {
+    member.release.is_some() && member.format_max < Some(FORMAT_MIN)
+}
 
 pub(super) fn row(member: &Member, found: Option<PeerRelease>) -> MemberRelease {
     let (release, format, format_max) = match found {
@@ -37,6 +44,7 @@ fn blocking_reason(member: &MemberRelease) -> Option<String> {
     let why = match member.format_max {
         Some(FORMAT_MAX) => return None,
         Some(newer) if newer > FORMAT_MAX => "runs a newer release: run the command against that daemon",
+        _ if is_unsupported(member) => UNSUPPORTED,
         _ if member.release.is_some() => "runs an older release: upgrade it",
         _ => "is unreachable: start it, or remove it",
     };

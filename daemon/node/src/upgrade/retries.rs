@@ -1,7 +1,7 @@
 //! Recognizes a request that is retried across an upgrade.
 //!
-//! The first release stores an `Idempotency-Key` as the client sent it. Later releases scope it to the client's token. While both forms may
-//! exist, the daemon first looks up the form that it does not prefer, and keeps using that form if it finds the request there.
+//! Release 0.1.0 stored an `Idempotency-Key` as the client sent it. Later releases scope it to the client's token. While such records may
+//! exist, the daemon first looks up the unscoped key, and uses it if it finds the request there.
 
 use arc_swap::ArcSwap;
 use futures_util::future::BoxFuture;
@@ -10,7 +10,6 @@ use isochrone_config::Mode;
 use isochrone_quorum::{KeyName, Outcome, Proposal, ProposalKind, Registers, TransactionId};
 
 use super::FormatGate;
-use super::stage::KeyScope;
 use crate::cluster::view::ClusterView;
 use crate::eventual::write::request_key;
 use crate::strong::request_names;
@@ -84,17 +83,13 @@ impl IdempotentRequest for SagaBegin {
 }
 
 impl FormatGate {
-    /// Returns the preferred form of an idempotency key and the alternative, or `None` if only one form is possible.
-    fn key_forms(&self, key: Option<&IdempotencyKey>) -> Option<[IdempotencyKey; 2]> {
-        let (own, sent) = (key?, key?.as_sent()?);
-        match self.stage().key_scope(self.started, (self.wall)(), self.retry_window_ms) {
-            KeyScope::PreferUnscoped => Some([sent, own.clone()]),
-            KeyScope::PreferScoped => Some([own.clone(), sent]),
-            KeyScope::Scoped => None,
-        }
+    /// Returns the unscoped form of an idempotency key, if a request may be recorded under it.
+    fn unscoped_key(&self, key: Option<&IdempotencyKey>) -> Option<IdempotencyKey> {
+        let unscoped = key?.as_sent()?;
+        self.stage().may_have_unscoped_keys((self.wall)(), self.retry_window_ms).then_some(unscoped)
     }
 
-    /// Executes a request under the form of its idempotency key that an earlier attempt used, or else under the preferred form.
+    /// Executes a request, under its unscoped idempotency key if an earlier attempt used that.
     pub(crate) fn execute_idempotent<'a, R: IdempotentRequest + 'a, T: 'a>(
         &'a self,
         registers: &'a impl Registers,
@@ -102,11 +97,12 @@ impl FormatGate {
         mut request: R,
         execute: impl FnOnce(R) -> BoxFuture<'a, Result<T, Refusal>> + Send + 'a,
     ) -> BoxFuture<'a, Result<T, Refusal>> {
-        let Some([preferred, other]) = self.key_forms(request.key().as_ref()) else { return execute(request) };
+        let Some(unscoped) = self.unscoped_key(request.key().as_ref()) else { return execute(request) };
         Box::pin(async move {
             let kind = request.kind(&view.load());
-            let is_known = self.is_known(registers, kind, &other).await?;
-            *request.key() = Some(if is_known { other } else { preferred });
+            if self.is_known(registers, kind, &unscoped).await? {
+                *request.key() = Some(unscoped);
+            }
             execute(request).await
         })
     }

@@ -185,7 +185,7 @@ async fn sweep_slot(context: &StoreUpkeep, slot: Slot) -> Result<(), ExchangeErr
         }
         // Use one time for both steps, so that watchers are notified of every expiry before its record is dropped.
         let now = context.local.now();
-        context.watching.note_expired(slot, &page.entries, now);
+        context.watching.record_expired(slot, &page.entries, now);
         prune(context, slot, &page.entries).await?;
         if context.anti_entropy.repair.is_pulling(slot) {
             return Ok(());

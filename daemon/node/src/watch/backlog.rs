@@ -153,7 +153,7 @@ impl WatchService {
         }
         let mut undelivered: BTreeMap<Key, UndeliveredWrites> = BTreeMap::new();
         for noted in lists.values().flatten().filter(|_| is_strong) {
-            undelivered.entry(noted.key.clone()).or_default().note(noted);
+            undelivered.entry(noted.key.clone()).or_default().record(noted);
         }
         let with_undelivered = |noted: ChangeRecord| {
             let mut undelivered = undelivered.remove(&noted.key).unwrap_or_default();

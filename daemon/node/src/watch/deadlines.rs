@@ -158,7 +158,7 @@ impl DeadlineFollower {
                 changes.push((&self.ns, ChangeRecord { key: key.clone(), version, at: Hlc::at(now), is_expiry: true }));
             }
         }
-        self.context.watches.eventual.note(changes.into_iter());
+        self.context.watches.eventual.record(changes.into_iter());
         due.len()
     }
 }

@@ -57,7 +57,7 @@ impl DeliveredVersions {
     }
 
     /// Records a state as delivered, and returns whether it was new.
-    pub(super) fn note(&mut self, key: &Key, shown: &ObservedState) -> bool {
+    pub(super) fn record(&mut self, key: &Key, shown: &ObservedState) -> bool {
         let (is_new, is_expired) = (self.is_new(key, shown), shown.happened == ChangeKind::Expire);
         if self.last(key).is_none_or(|last| last.version <= shown.version) {
             self.newer.insert(key.clone(), LastDelivered { version: shown.version, is_expired });
@@ -108,7 +108,7 @@ mod tests {
             (shown(4, ChangeKind::Delete), true),
         ];
         for (n, (shown, is_new)) in steps.into_iter().enumerate() {
-            assert_eq!(told.note(&key("a"), &shown), is_new, "step {n}");
+            assert_eq!(told.record(&key("a"), &shown), is_new, "step {n}");
         }
         assert!(
             told.has(&key("a"), revision_version(4))
@@ -121,7 +121,7 @@ mod tests {
     fn the_map_is_bounded_and_keeps_the_latest_key() {
         let mut told = DeliveredVersions::new(10);
         for n in 0..1_000 {
-            told.note(&key(&n.to_string()), &shown(1, ChangeKind::Delete));
+            told.record(&key(&n.to_string()), &shown(1, ChangeKind::Delete));
             assert!(told.newer.len() + told.older.len() <= 10);
             assert!(told.has(&key(&n.to_string()), revision_version(1)));
         }

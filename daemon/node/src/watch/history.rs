@@ -44,7 +44,7 @@ pub(super) struct EarlierWrite {
 }
 
 impl UndeliveredWrites {
-    pub(super) fn note(&mut self, noted: &ChangeRecord) {
+    pub(super) fn record(&mut self, noted: &ChangeRecord) {
         self.accepted.entry(Revision(noted.version.hlc.0)).and_modify(|at| *at = noted.at.min(*at)).or_insert(noted.at);
     }
 

@@ -265,7 +265,7 @@ impl WatchHub {
                 self.deliver_backlog(&backlog, &key, shown);
             } else if self.delivered.later(&key, shown.version).is_none() {
                 // Otherwise a later version was delivered since the read, to this watcher too.
-                self.ahead.note(&key, &shown);
+                self.ahead.record(&key, &shown);
                 self.record_delivery(&key, &shown);
                 let cursor = catch_up_cursor(&self.context, &self.ns, &self.seen, &backlog.from);
                 backlog.out.owe(&shown.into_event(key, cursor));
@@ -355,7 +355,7 @@ impl WatchHub {
             return;
         }
         match self.context.read_local_state(&self.ns, &noted) {
-            Ok(shown) => shown.into_iter().for_each(|shown| self.tell(&noted.key, shown)),
+            Ok(shown) => shown.into_iter().for_each(|shown| self.notify(&noted.key, shown)),
             Err(error) => {
                 tracing::error!(%error, ns = %self.ns, key = %noted.key, "a watched key cannot be read");
                 self.gap("unread", "a changed key cannot be read; reread the keys");
@@ -375,7 +375,7 @@ impl WatchHub {
             return self.reading.want(ChangeRecord { key, version: shown.version, at: shown.version.hlc, is_expiry: false });
         }
         if self.ahead.later(&key, shown.version).is_none() {
-            self.tell(&key, shown);
+            self.notify(&key, shown);
         }
     }
 
@@ -395,8 +395,8 @@ impl WatchHub {
         }
     }
 
-    fn tell(&mut self, key: &Key, shown: ObservedState) {
-        if !self.delivered.note(key, &shown) {
+    fn notify(&mut self, key: &Key, shown: ObservedState) {
+        if !self.delivered.record(key, &shown) {
             return;
         }
         self.record_delivery(key, &shown);
@@ -413,7 +413,7 @@ impl WatchHub {
             self.deliver_writes(key, shown)
         } else {
             let is_doubtful = shown.is_doubtful;
-            self.watchers.tell(&shown.into_event(key.clone(), self.cursor()), is_doubtful, |from| {
+            self.watchers.notify(&shown.into_event(key.clone(), self.cursor()), is_doubtful, |from| {
                 catch_up_cursor(&self.context, &self.ns, &self.seen, from)
             })
         };
@@ -450,7 +450,7 @@ impl WatchHub {
         {
             self.notify_missed();
         }
-        let missed_from = self.peers.note(peer, &heard);
+        let missed_from = self.peers.record(peer, &heard);
         if let PeerEvent::Changed(changes) = heard {
             self.notify_listeners(changes.iter().map(|noted| &noted.key));
             // Changes to this daemon's own slots come from the local log.

@@ -29,7 +29,7 @@ impl ChangeLog {
     }
 
     /// Appends changes of eventual keys.
-    pub(super) fn note<'a>(&self, changes: impl Iterator<Item = (&'a Namespace, ChangeRecord)>) {
+    pub(super) fn record<'a>(&self, changes: impl Iterator<Item = (&'a Namespace, ChangeRecord)>) {
         let mut changes = changes.peekable();
         if changes.peek().is_none() {
             return;
@@ -45,7 +45,7 @@ impl ChangeLog {
 
     /// Appends a local accept of a strong key. The timestamp is taken under the lock, so a reader that samples the clock first then sees
     /// every entry up to that time.
-    pub(super) fn note_accepted(&self, key: &KeyName, revision: Revision, wall: &WallClock) {
+    pub(super) fn record_accepted(&self, key: &KeyName, revision: Revision, wall: &WallClock) {
         let version = isochrone_command::revision_version(revision.0);
         let mut recent = lock(&self.recent);
         let noted = ChangeRecord { key: key.key.clone(), version, at: Hlc::at(wall()), is_expiry: false };

@@ -169,7 +169,7 @@ impl WatchService {
     ///
     /// Only slots whose reads this daemon serves are logged, because their replicas report the others. Collected records are
     /// skipped: a delete, eviction or expiry was logged earlier.
-    pub(crate) fn note_commit(&self, changed: &[Changed]) {
+    pub(crate) fn record_commit(&self, changed: &[Changed]) {
         let view = self.local.view.load();
         let is_own = |change: &&Changed| {
             change.kind == Kind::Value
@@ -178,22 +178,22 @@ impl WatchService {
         };
         let noted =
             |change: &Changed| ChangeRecord { key: change.key.clone(), version: change.version, at: change.version.hlc, is_expiry: false };
-        self.watches.eventual.note(changed.iter().filter(is_own).map(|change| (&change.ns, noted(change))));
+        self.watches.eventual.record(changed.iter().filter(is_own).map(|change| (&change.ns, noted(change))));
     }
 
     /// Logs the values that the cache has given up without a commit (C12).
-    pub(crate) fn note_evicted(&self, evicted: &[Changed]) {
+    pub(crate) fn record_evicted(&self, evicted: &[Changed]) {
         if !self.local.options.has_planted_bug(Mutation::EvictUnnoticed) {
-            self.note_uncommitted(evicted, false);
+            self.record_uncommitted(evicted, false);
         }
     }
 
     /// Logs the expired values that a full cache has evicted before the sweep reached them.
-    pub(crate) fn note_evicted_expired(&self, expired: &[Changed]) {
-        self.note_uncommitted(expired, true);
+    pub(crate) fn record_evicted_expired(&self, expired: &[Changed]) {
+        self.record_uncommitted(expired, true);
     }
 
-    fn note_uncommitted(&self, changes: &[Changed], is_expiry: bool) {
+    fn record_uncommitted(&self, changes: &[Changed], is_expiry: bool) {
         let view = self.local.view.load();
         let at = Hlc::at(self.local.now());
         let is_own = |change: &&Changed| {
@@ -204,12 +204,12 @@ impl WatchService {
             let hlc = if change.removed && !is_expiry { change.version.hlc.next() } else { change.version.hlc };
             ChangeRecord { key: change.key.clone(), version: Version { hlc, ..change.version }, at, is_expiry }
         };
-        self.watches.eventual.note(changes.iter().filter(is_own).map(|change| (&change.ns, noted(change))));
+        self.watches.eventual.record(changes.iter().filter(is_own).map(|change| (&change.ns, noted(change))));
     }
 
     /// Logs the expired and flushed values among those that the sweep has reached. They will soon be collected, so this is the last chance to notify
     /// watchers.
-    pub(crate) fn note_expired(&self, slot: Slot, entries: &[Entry], now: WallMicros) {
+    pub(crate) fn record_expired(&self, slot: Slot, entries: &[Entry], now: WallMicros) {
         let (view, skew_ms) = (self.local.view.load(), self.local.options.clock.ahead_ms_max);
         let is_expired = |entry: &&Entry| {
             entry.kind == Kind::Value
@@ -221,7 +221,7 @@ impl WatchService {
         };
         let noted =
             |entry: &Entry| ChangeRecord { key: entry.key.clone(), version: entry.record.version, at: Hlc::at(now), is_expiry: true };
-        self.watches.eventual.note(entries.iter().filter(is_expired).map(|entry| (&entry.ns, noted(entry))));
+        self.watches.eventual.record(entries.iter().filter(is_expired).map(|entry| (&entry.ns, noted(entry))));
     }
 }
 
@@ -230,7 +230,7 @@ pub(crate) fn observe(context: &Arc<WatchService>) {
     let told = Arc::downgrade(context);
     context.strong_path.strong.on_accepted(Box::new(move |key, revision| {
         if let Some(context) = told.upgrade() {
-            context.watches.strong.note_accepted(key, revision, &context.local.environment.wall);
+            context.watches.strong.record_accepted(key, revision, &context.local.environment.wall);
         }
     }));
 }

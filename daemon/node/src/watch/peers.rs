@@ -82,7 +82,7 @@ impl HubPeers {
     }
 
     /// Updates the state of a peer's stream. If changes were missed, returns since when.
-    pub(super) fn note(&mut self, node: NodeId, heard: &PeerEvent) -> Option<Instant> {
+    pub(super) fn record(&mut self, node: NodeId, heard: &PeerEvent) -> Option<Instant> {
         let peer = self.peers.get_mut(&node)?;
         let now = Instant::now();
         match heard {

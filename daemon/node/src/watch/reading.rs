@@ -57,7 +57,7 @@ impl HubReads {
         if let Some(wanted) = self.wanted.get_mut(&noted.key) {
             // Only the first undelivered write is needed. The register's ring lists the others.
             if wanted.undelivered.accepted.is_empty() && !noted.is_expiry {
-                wanted.undelivered.note(&noted);
+                wanted.undelivered.record(&noted);
             }
             if noted.version > wanted.noted.version || noted.is_expiry {
                 wanted.noted = noted;
@@ -68,7 +68,7 @@ impl HubReads {
         self.waiting.push_back(noted.key.clone());
         let mut undelivered = UndeliveredWrites::default();
         if !noted.is_expiry {
-            undelivered.note(&noted);
+            undelivered.record(&noted);
         }
         self.wanted.insert(noted.key.clone(), KeyRead { noted, is_again: false, turn: self.turn, read_at: 0, undelivered });
     }

@@ -79,9 +79,9 @@ impl ReplayState {
     }
 
     /// Records delivered events. Broadcast events are recorded only for keys that were in the watcher's backlog.
-    pub(super) fn note(&mut self, events: &KeyEvents, is_catching_up: bool) {
+    pub(super) fn record(&mut self, events: &KeyEvents, is_catching_up: bool) {
         if is_catching_up || self.delivered.version(events.last.key()).is_some() {
-            self.delivered.note(events.last.key(), &events.shown);
+            self.delivered.record(events.last.key(), &events.shown);
         }
     }
 

@@ -119,7 +119,7 @@ impl HubStream<'_> {
                 // The hub sends nothing after its request, so this means that the stream has ended.
                 _ = asked.next() => return,
                 _ = beat.tick() => self.beat().await,
-                _ = noted.changed() => self.tell().await,
+                _ = noted.changed() => self.send_changes().await,
             };
             if told.is_err() {
                 return;
@@ -128,7 +128,7 @@ impl HubStream<'_> {
     }
 
     /// Sends all new log entries. If the hub is so slow that the log has dropped some, reports that instead.
-    async fn tell(&mut self) -> Result<(), ExchangeError> {
+    async fn send_changes(&mut self) -> Result<(), ExchangeError> {
         loop {
             let Ok(page) = self.log.after(&self.ns, self.place, FRAME_MAX) else {
                 self.place = self.log.head();
@@ -150,7 +150,7 @@ impl HubStream<'_> {
         let coverage = self.context.covered_here(self.is_strong);
         let since = self.log.since(coverage);
         while self.place < since.place {
-            self.tell().await?;
+            self.send_changes().await?;
         }
         self.send(&WatchMessage::Heard(since)).await
     }

@@ -73,19 +73,19 @@ mod tests {
 
     const ME: NodeId = NodeId(1);
 
-    fn tellers(nodes: &'static [u128]) -> impl Fn(NodeId) -> bool {
+    fn reporters(nodes: &'static [u128]) -> impl Fn(NodeId) -> bool {
         |node| nodes.contains(&node.0)
     }
 
     #[test]
     fn an_eventual_slot_needs_any_replica_and_a_local_one_needs_no_peer() {
         let mut sources = ChangeSources { me: ME, here: [Slot::of_hash(1)].into_iter().collect(), ..ChangeSources::default() };
-        assert!(sources.is_own() && sources.are_sufficient(tellers(&[1])) && !sources.are_sufficient(tellers(&[2])));
+        assert!(sources.is_own() && sources.are_sufficient(reporters(&[1])) && !sources.are_sufficient(reporters(&[2])));
         sources.elsewhere = BTreeSet::from([vec![NodeId(2), NodeId(3)], vec![NodeId(3), NodeId(4)]]);
         assert!(
-            sources.are_sufficient(tellers(&[1, 3]))
-                && sources.are_sufficient(tellers(&[1, 2, 4]))
-                && !sources.are_sufficient(tellers(&[1, 2]))
+            sources.are_sufficient(reporters(&[1, 3]))
+                && sources.are_sufficient(reporters(&[1, 2, 4]))
+                && !sources.are_sufficient(reporters(&[1, 2]))
         );
         assert_eq!(sources.peers(), BTreeSet::from([NodeId(2), NodeId(3), NodeId(4)]));
     }
@@ -96,7 +96,9 @@ mod tests {
         let configuration = Arc::new(Configuration::first(Slot::of_hash(1), TableHash(1), members));
         let sources = ChangeSources { me: ME, quorums: vec![configuration], ..ChangeSources::default() };
         assert!(
-            sources.are_sufficient(tellers(&[1, 3])) && sources.are_sufficient(tellers(&[2, 3])) && !sources.are_sufficient(tellers(&[1]))
+            sources.are_sufficient(reporters(&[1, 3]))
+                && sources.are_sufficient(reporters(&[2, 3]))
+                && !sources.are_sufficient(reporters(&[1]))
         );
         assert!(!sources.is_own());
     }

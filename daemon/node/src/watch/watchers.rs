@@ -43,7 +43,7 @@ impl HubWatcher {
             QueueOutcome::Queued => {}
             other => worst = other,
         });
-        self.replay.iter_mut().for_each(|replay| replay.note(events, false));
+        self.replay.iter_mut().for_each(|replay| replay.record(events, false));
         worst
     }
 }
@@ -89,7 +89,7 @@ impl HubWatchers {
     ///
     /// `again` builds the cursor for a watcher that is still catching up. Resuming from it redelivers the backlog, at a daemon that has
     /// this event. A watcher that may have seen a later version gets a gap instead of the event.
-    pub(super) fn tell(&mut self, event: &Arc<WatchEvent>, is_doubtful: bool, again: impl Fn(&Cursor) -> Arc<str>) -> u64 {
+    pub(super) fn notify(&mut self, event: &Arc<WatchEvent>, is_doubtful: bool, again: impl Fn(&Cursor) -> Arc<str>) -> u64 {
         self.each_of(event.key().as_bytes(), |watcher| {
             if watcher.doubt.take_if(|from| from.may_know_later(event.key(), event.version(), is_doubtful)).is_some() {
                 return watcher.out.gap(DOUBT.into(), Arc::clone(event.cursor()));
@@ -113,7 +113,7 @@ impl HubWatchers {
         events.deliver(out, Some(replay), |event| {
             out.owe(event);
         });
-        replay.note(events, true);
+        replay.record(events, true);
     }
 
     fn find(&mut self, prefix: &[u8], number: u64) -> Option<&mut HubWatcher> {
@@ -248,7 +248,7 @@ mod tests {
         let (_, mut some) = watch(&mut watchers, "a/");
         let (number, mut behind) = watch(&mut watchers, "behind");
         for key in ["a", "a/1", "b", "behind-1"] {
-            watchers.tell(&event(key), false, |_| "again".into());
+            watchers.notify(&event(key), false, |_| "again".into());
         }
         watchers.caught_up(b"behind", number, &"c".into());
         watchers.end(&"over".into());
@@ -264,7 +264,7 @@ mod tests {
         let (_, gone) = watch(&mut watchers, "a");
         let (_, _stays) = watch(&mut watchers, "b");
         drop(gone);
-        watchers.tell(&event("a"), false, |_| "again".into());
+        watchers.notify(&event("a"), false, |_| "again".into());
         assert_eq!((watchers.len(), watchers.by_prefix.len(), watchers.lengths.get(&1)), (1, 1, Some(&1)));
     }
 

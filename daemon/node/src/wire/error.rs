@@ -6,7 +6,7 @@ use isochrone_ident::{Epoch, Namespace, NodeId};
 use isochrone_replica::{ClockAhead, MissingWrites};
 use isochrone_store::{ReadError, WriteError};
 
-use super::NO_SERVICE;
+use super::refusal::NO_SERVICE;
 
 /// Why a call or stream failed, at either end. Earlier commits remain, and the exchange can be retried. The error's text is sent to the
 /// peer.
@@ -25,7 +25,6 @@ pub(crate) enum ExchangeError {
     NoResponse(Vec<String>),
 
     // Protocol errors, caused by the peer or by a different release.
-    // The backup CLI matches on this text to detect an older daemon.
     #[error("not a message of this version: {0}")]
     Undecodable(#[from] postcard::Error),
     #[error("{0}")]
@@ -40,7 +39,7 @@ pub(crate) enum ExchangeError {
     ClockAhead(#[from] ClockAhead),
     #[error("the write of `{0}` has causal dependencies that are later than the write itself")]
     LateCauses(isochrone_ident::Key),
-    #[error("{REFUSED}: {0}")]
+    #[error("the peer refused a batch: {0}")]
     BatchRefused(String),
 
     // Transient errors.
@@ -72,6 +71,3 @@ impl ExchangeError {
         Self::At(node, Box::new(self))
     }
 }
-
-/// The prefix of the error text when a peer rejects a batch.
-pub(crate) const REFUSED: &str = "the peer did not take a batch";

@@ -6,6 +6,7 @@ pub(crate) mod departure;
 pub(crate) mod error;
 pub(crate) mod frames;
 pub(crate) mod mirror;
+pub(crate) mod refusal;
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -23,9 +24,6 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::wire::cache::{KeyTags, PackedEviction};
 use crate::wire::error::ExchangeError;
-
-/// The text with which every release rejects a service that it does not run. Callers match on it to detect a daemon without a proxy.
-pub(crate) const NO_SERVICE: &str = "this version has no service";
 
 /// Raft messages, joins and forwarded proposals.
 pub(crate) const COUNCIL: ServiceId = ServiceId(1);
@@ -72,14 +70,13 @@ pub(crate) const DEPARTURE: ServiceId = ServiceId(30);
 pub(crate) const RENEW: ServiceId = ServiceId(31);
 /// Messages between proxy caches: calls for purges, and channels for misses.
 pub(crate) const CACHES: ServiceId = ServiceId(40);
-/// Waits for a revision of the cluster file to become active at the receiver. Earlier releases refuse it.
+/// Waits for a revision of the cluster file to become active at the receiver.
 pub(crate) const ACTIVATION: ServiceId = ServiceId(41);
 /// A daemon reports its store's progress, so that a rollback can be detected (M12).
 pub(crate) const PROGRESS: ServiceId = ServiceId(42);
-/// How far the receiver has erased a removed namespace (N3). Earlier releases refuse it.
+/// How far the receiver has erased a removed namespace (N3).
 pub(crate) const ERASURE: ServiceId = ServiceId(43);
-/// The highest level of a cluster file that the receiver reads. The request is empty, and the response is a `u32`. Earlier releases
-/// refuse it.
+/// The highest level of a cluster file that the receiver reads. The request is empty, and the response is a `u32`.
 pub(crate) const FILE_LEVEL: ServiceId = ServiceId(47);
 /// ACME challenges, seal keys and session ticket keys. The process encodes the messages.
 pub(crate) const CERTIFICATES: ServiceId = ServiceId(48);
@@ -89,7 +86,7 @@ pub(crate) const WATERMARKS: ServiceId = ServiceId(49);
 pub(crate) const REDIS: ServiceId = ServiceId(50);
 /// The versions of a cache's recent entries. Only release 0.5.0 calls it.
 pub(crate) const REVALIDATE: ServiceId = ServiceId(51);
-/// The receiver's system time (E4). The request is empty. Earlier releases refuse it.
+/// The receiver's system time (E4). The request is empty.
 pub(crate) const CLOCK: ServiceId = ServiceId(52);
 /// The number of a cache's keys in some slots. Releases before cluster format 5 refuse it.
 pub(crate) const COUNT: ServiceId = ServiceId(53);

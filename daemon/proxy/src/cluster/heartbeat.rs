@@ -46,11 +46,7 @@ impl CacheCluster {
     async fn send_heartbeat(self: &Arc<Self>, node: NodeId, sent: Instant) -> Duration {
         let lease = self.options.lease;
         let last_pushed = self.state().last_pushed.clone();
-        let peer_lease = match self.sync_with(node, lease).await {
-            Some(peer_lease) => peer_lease,
-            None if self.send_full_heartbeat(node).await => Duration::ZERO,
-            None => return self.options.heartbeat,
-        };
+        let Some(peer_lease) = self.sync_with(node, lease).await else { return self.options.heartbeat };
         let peer_lease = if PlantedBug::RelayExtendsLease.is_planted() { lease } else { peer_lease };
         let state = &mut *self.state();
         state.others.entry(node).and_modify(|other| other.synced_at = other.synced_at.max(Some(sent)));

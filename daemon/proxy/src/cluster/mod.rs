@@ -31,7 +31,6 @@
 //!
 //! Leases rely on monotonic clocks whose rates differ by less than 5 %. They do not use wall clocks.
 
-mod full_heartbeat;
 mod heartbeat;
 mod home;
 mod journal;
@@ -142,8 +141,6 @@ struct PeerCache {
     incarnation: Incarnation,
     /// Up to where this cache has the purges of its journal.
     cursor: JournalCursor,
-    /// When it last sent a [`full_heartbeat`].
-    full_heartbeat_at: Option<Instant>,
 }
 
 impl PeerCache {
@@ -156,7 +153,6 @@ impl PeerCache {
             is_reachable: false,
             incarnation: Incarnation::default(),
             cursor: JournalCursor::default(),
-            full_heartbeat_at: None,
         }
     }
 }

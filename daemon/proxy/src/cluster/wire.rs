@@ -32,7 +32,7 @@ pub(crate) struct PurgeEntry {
 pub(crate) enum CacheCall {
     /// Purges that the caller accepted, in order. The response is a [`FlushReport`].
     Push(Vec<Arc<PurgeEntry>>),
-    /// The heartbeat of earlier releases: the caller's applied purges and the lease that it requests. The response is a [`CatchUp`].
+    /// The heartbeat of 0.4.0 and earlier. It is refused, and only keeps the numbers of the later variants.
     Heartbeat { applied: PurgeVector, lease: Duration },
     /// Best-effort updates: keys invalidated by unsafe requests, and the nanoseconds of their rate limits that clients have used.
     Hints { changed: Vec<WireKey>, spent: Vec<(u64, u64)> },
@@ -114,15 +114,6 @@ pub(crate) struct FlushReport {
     pub(crate) leases: Vec<(NodeId, Duration)>,
 }
 
-/// The response to [`CacheCall::Heartbeat`].
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct CatchUp {
-    pub(crate) missed: Vec<Arc<PurgeEntry>>,
-    /// The responder's applied purges. `None` if its journal holds more missed purges than fit in this response.
-    pub(crate) applied: Option<PurgeVector>,
-    pub(crate) report: FlushReport,
-}
-
 /// The host, path and remainder of a cache key.
 pub(crate) type WireKey = [Box<str>; 3];
 
@@ -142,7 +133,7 @@ pub(crate) struct WireRequest {
 }
 
 /// The first frame to a home daemon, followed in the same frame by the request's [`crate::details`]. The home sends [`HomeEvent`]s, or drops
-/// the channel. A home of release 0.3.0 always drops it, because [`WireRequest::settings`] differs.
+/// the channel.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct HomeRequest {
     pub(crate) applied: PurgeVector,

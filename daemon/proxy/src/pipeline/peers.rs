@@ -87,7 +87,7 @@ impl Proxy {
         let (pipeline, cluster) = (&self.0, self.0.cluster.get()?);
         Some(match decode(body)? {
             CacheCall::Push(entries) => encode(&cluster.handle_push(entries).await?),
-            CacheCall::Heartbeat { applied, lease } => encode(&cluster.handle_full_heartbeat(from, &applied, lease)),
+            CacheCall::Heartbeat { .. } => return None,
             CacheCall::Sync { lease, own, since } => encode(&cluster.handle_sync(from, lease, own, since)),
             CacheCall::Fetch(known) => encode(&cluster.handle_fetch(&known)),
             CacheCall::RelayedPush(entries) => encode(&cluster.handle_relayed_push(entries).await?),

@@ -148,10 +148,10 @@ impl Pipeline {
             None => false,
             Some(Unfit::Refusing | Unfit::NoDenyList) => true,
             // Peers that do not respond take longer than the lease.
-            Some(Unfit::NoOrigin) => self.is_partitioned() || self.ask_peers(&host).await.contains(&Some(true)) || self.is_partitioned(),
+            Some(Unfit::NoOrigin) => self.is_partitioned() || self.query_peers(&host).await.contains(&Some(true)) || self.is_partitioned(),
             // A daemon of an earlier release does not respond.
-            Some(Unfit::Draining) => self.ask_peers(&host).await.iter().any(|is_fit| *is_fit != Some(false)),
-            Some(Unfit::NoCertificate) => self.ask_peers(&host).await.contains(&Some(true)),
+            Some(Unfit::Draining) => self.query_peers(&host).await.iter().any(|is_fit| *is_fit != Some(false)),
+            Some(Unfit::NoCertificate) => self.query_peers(&host).await.contains(&Some(true)),
         };
         if let Some(site) = lock(&self.site_health.known).get_mut(&key) {
             site.checked_at = Some(Instant::now());
@@ -188,7 +188,7 @@ impl Pipeline {
     }
 
     /// Whether each of a few other daemons can serve a site without a detour.
-    async fn ask_peers(&self, host: &str) -> Vec<Option<bool>> {
+    async fn query_peers(&self, host: &str) -> Vec<Option<bool>> {
         let Some(cluster) = self.cluster.get() else { return Vec::new() };
         let call = encode(&CacheCall::SiteHealth { host: host.to_owned() });
         let peers = cluster.nearest_of_each_region(PEERS_PER_REGION);

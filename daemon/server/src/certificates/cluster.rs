@@ -88,7 +88,7 @@ impl NodeCluster {
         self.proxy.as_ref()?.table().origin_of(name)?.acme().filter(|acme| acme.is_on_demand()).cloned()
     }
 
-    async fn ask(&self, url: &str, name: &str) -> Result<bool, String> {
+    async fn is_approved_by(&self, url: &str, name: &str) -> Result<bool, String> {
         let request = Request::get(format!("{url}{}domain={name}", if url.contains('?') { '&' } else { '?' })).body(Bytes::new());
         let status = self.client.send(request.map_err(|error| error.to_string())?, None, TIMEOUT).await?.status();
         if status.is_server_error() || status == 429 { Err(format!("it responded with {status}")) } else { Ok(status.is_success()) }
@@ -186,7 +186,7 @@ impl Cluster for NodeCluster {
                 return Ok(true);
             }
             let Some(url) = site.ask else { return Ok(false) };
-            self.ask(&url, name).await.map_err(|error| format!("`acme.ask`: {error}"))
+            self.is_approved_by(&url, name).await.map_err(|error| format!("`acme.ask`: {error}"))
         })
     }
 }

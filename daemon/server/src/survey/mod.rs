@@ -76,7 +76,7 @@ pub struct SurveyedDaemon {
     pub report: Option<DaemonReport>,
     /// Why there is no report.
     pub error: Option<String>,
-    /// Whether the report is missing because the daemon runs an older release.
+    /// Always false, because every supported release sends a report.
     pub is_older: bool,
 }
 
@@ -213,7 +213,6 @@ impl DaemonSurvey {
         let mut summaries = lock(&self.summaries);
         match response {
             Ok(summary) => drop(summaries.insert(member, summary)),
-            Err(SurveyError::OlderRelease) => summaries.entry(member).or_default().mark_unknown(),
             Err(_) => summaries.get_mut(&member).into_iter().for_each(DaemonSummary::mark_unknown),
         }
     }
@@ -232,7 +231,7 @@ impl DaemonSurvey {
                 node: member.node.to_string(),
                 region: member.region.to_string(),
                 error: response.as_ref().err().map(ToString::to_string),
-                is_older: matches!(response, Err(SurveyError::OlderRelease)),
+                is_older: false,
                 report: response.ok(),
             }
         };

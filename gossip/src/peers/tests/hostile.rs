@@ -113,10 +113,10 @@ fn a_stale_summary_is_ignored() {
 fn a_local_pool_rejects_a_member_of_another_region() {
     let (mut peers, now, _) = victim();
     let stranger = PoolIdentity::of(&profile(3, "eu-west", 1)).expect("an address");
-    let mut pool = crate::membership::pool::SwimPool::new(crate::membership::timing::PoolScope::Local, stranger, 1000, 1);
+    let mut pool = crate::membership::pool::SwimPool::new(stranger, 1000, 1);
     let me = PoolIdentity::of(&profile(1, "us-east", 1)).expect("an address");
     pool.announce(now, me, &mut Default::default());
     let (_, bytes) = pool.poll_send().expect("the announcement");
-    let datagram = crate::membership::wire::pool_datagram(crate::membership::timing::PoolScope::Local, &bytes);
+    let datagram = crate::membership::wire::pool_datagram(&bytes);
     assert_eq!(peers.datagram(now, WallMicros(0), NodeId(3), &datagram), Err(MalformedDatagram::WrongRegion));
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer};
 
 use super::{ForeignKeys, entry, remaining_keys_failed, skipped};
 use crate::failure::CommandFailure;
-use crate::output::tell;
+use crate::output::print_notice;
 use crate::text_file;
 
 const CONSUL: &str = "consul kv export";
@@ -59,7 +59,7 @@ pub(super) fn from_consul(path: &Path) -> Result<ForeignKeys, CommandFailure> {
     let pairs: Vec<ConsulPair> = read(path, CONSUL, '[')?;
     let flagged = pairs.iter().filter(|pair| pair.flags != 0).count();
     if flagged > 0 {
-        tell(&format!("Consul's flags are not imported; keys that have some: {flagged}"));
+        print_notice(&format!("Consul's flags are not imported; keys that have some: {flagged}"));
     }
     Ok(Box::new(pairs.into_iter().map(|pair| entry(Kind::Value, pair.key.as_bytes(), pair.value, None))))
 }

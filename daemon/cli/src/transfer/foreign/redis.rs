@@ -13,7 +13,7 @@ use serde_json::json;
 use super::{ForeignKey, entry, refused, remaining_keys_failed, skipped};
 use crate::failure::{CommandFailure, ExitReason};
 use crate::keys::value_member;
-use crate::output::tell;
+use crate::output::print_notice;
 
 /// The approximate number of keys per page. A page takes three round trips, and is held in memory.
 const PAGE_KEYS: usize = 128;
@@ -58,7 +58,7 @@ impl RedisScan {
         })?;
         // Hosted servers may refuse INFO.
         let info: String = cmd("INFO").query(&mut connection).unwrap_or_default();
-        info.lines().filter_map(|line| unscanned_keys_warning(line, database)).for_each(|note| tell(&note));
+        info.lines().filter_map(|line| unscanned_keys_warning(line, database)).for_each(|note| print_notice(&note));
         Ok(Self { connection, pattern: pattern.to_owned(), keeps_redis_types, cursor: Some(0) })
     }
 

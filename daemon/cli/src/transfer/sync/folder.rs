@@ -13,7 +13,7 @@ use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 
 use crate::address::encoded;
-use crate::output::tell;
+use crate::output::print_notice;
 use crate::transfer::paths::{make_parents, relative_path};
 
 const STATE_DIR: &str = ".isochrone-sync";
@@ -164,7 +164,7 @@ impl SyncFolder {
             }
             let Err(error) = result else { continue };
             if !reported.contains(&name) {
-                tell(&format!("failed \"{name}\": {error}"));
+                print_notice(&format!("failed \"{name}\": {error}"));
                 tally.failed += 1;
             }
             if path_of(&name).is_ok() {

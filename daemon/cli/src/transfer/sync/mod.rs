@@ -35,7 +35,7 @@ use crate::address::url_query;
 use crate::args::OutputFormat;
 use crate::client::{ApiRequest, DaemonClient, RetryPatience};
 use crate::failure::{CommandFailure, ExitReason};
-use crate::output::{show, tell};
+use crate::output::{print_notice, show};
 use crate::watch::{EventParser, ServerEvent, is_retryable_watch_failure};
 
 /// The initial backoff between connection attempts. It doubles up to `--retry` while no daemon responds.
@@ -108,7 +108,7 @@ impl SyncRun<'_> {
                     }
                     let is_new_mismatch = is_cluster_mismatch && !std::mem::replace(&mut has_reported_mismatch, true);
                     if is_due || is_new_mismatch {
-                        tell(&format!("{failure}\nStill trying; the files stay as they are."));
+                        print_notice(&format!("{failure}\nStill trying; the files stay as they are."));
                     }
                 }
             }
@@ -170,7 +170,7 @@ impl SyncRun<'_> {
             self.check_unchanged(url, &cluster).await?;
         }
         if std::mem::take(&mut self.failures) > args.url.len() {
-            tell(&format!("following {url} again"));
+            print_notice(&format!("following {url} again"));
         }
         let (mut events, recheck) = (EventParser::default(), self.read_at.unwrap_or_else(Instant::now) + args.recheck);
         loop {
@@ -221,7 +221,7 @@ impl SyncRun<'_> {
             self.folder.set_cluster_id(id).map_err(unwritable(args))?;
         }
         if self.read_at.replace(Instant::now()).is_none() && is_empty {
-            tell(&format!("no key of `{}` starts with {:?} yet", args.namespace, args.prefix));
+            print_notice(&format!("no key of `{}` starts with {:?} yet", args.namespace, args.prefix));
         }
         Ok(())
     }
@@ -243,7 +243,7 @@ impl SyncRun<'_> {
 
     async fn publish(&mut self) -> Result<(), CommandFailure> {
         self.commit()?;
-        let result = self.run_command().await.inspect_err(|failure| tell(&format!("{failure}; retrying in {:?}", self.args.retry)));
+        let result = self.run_command().await.inspect_err(|failure| print_notice(&format!("{failure}; retrying in {:?}", self.args.retry)));
         self.due = (result.is_err() || self.folder.has_failing()).then(|| Instant::now() + self.args.retry.max(BACKOFF_MIN));
         Ok(())
     }

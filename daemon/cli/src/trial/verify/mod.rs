@@ -28,7 +28,7 @@ use super::{RETRY_DELAY, StopFlag, run_time};
 use crate::args::OutputFormat;
 use crate::client::ApiRequest;
 use crate::failure::{CommandFailure, ExitReason};
-use crate::output::{show, table, tell};
+use crate::output::{print_notice, show, table};
 
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 /// How many lines of a history the text output shows. The JSON output has all of them.
@@ -107,7 +107,7 @@ pub(crate) async fn verify(args: &VerifyArgs, format: OutputFormat) -> Result<()
     let daemons = args.targets.find(2 * usize::from(args.clients)).await?;
     let tallies = daemons.iter().map(|daemon| DaemonTally { url: daemon.url.clone(), ..DaemonTally::default() }).collect();
     let keys = ScratchKeys::new("verify", (args.time + args.settle).saturating_add(args.targets.access.timeout.saturating_mul(8)));
-    tell(&format!("test keys are under {} in {} and {}", keys.prefix, args.strong_namespace, args.eventual_namespace));
+    print_notice(&format!("test keys are under {} in {} and {}", keys.prefix, args.strong_namespace, args.eventual_namespace));
     let report = Mutex::new(VerifyReport { daemons: tallies, ..VerifyReport::default() });
     let run = VerifyRun { args, daemons, keys, began: Instant::now(), stop: StopFlag::on_signal()?, report };
     tokio::select! {
@@ -168,7 +168,7 @@ impl VerifyRun<'_> {
             sleep(PROGRESS_EVERY).await;
             let sum = |count: fn(&DaemonTally) -> u64| lock(&self.report).daemons.iter().map(count).sum::<u64>();
             let (answered, failed) = (sum(|tally| tally.answered), sum(|tally| tally.not_applied + tally.unknown));
-            tell(&format!("{} s: {answered} requests answered, {failed} failed", self.began.elapsed().as_secs()));
+            print_notice(&format!("{} s: {answered} requests answered, {failed} failed", self.began.elapsed().as_secs()));
         }
     }
 }

@@ -187,7 +187,7 @@ impl CacheRecovery {
     /// Notices losses, and publishes the progress. Call it with every heartbeat.
     pub(crate) fn update(&self) {
         let mut state = lock(&self.state);
-        let is_unfinished = self.local.has_cache_rules() && !self.local.replicates_evictions();
+        let is_unfinished = self.local.knows_format() && !self.local.replicates_evictions();
         if std::mem::replace(&mut state.is_upgrade_unfinished, is_unfinished) && !is_unfinished {
             // Up to release 0.5.0, each replica evicted on its own.
             self.store.record_loss();
@@ -196,7 +196,7 @@ impl CacheRecovery {
             state.loss = loss;
             let received = state.progress.received.values().map(|(_, at)| *at).min().unwrap_or_default();
             self.schedule(&mut state, Hlc::at(WallMicros(received.wall().0.saturating_sub(QUEUE_MARGIN_MICROS))));
-            if self.local.others().is_empty() || !self.local.has_cache_rules() {
+            if self.local.others().is_empty() {
                 self.restored.store(loss, Ordering::Release);
             }
             self.lost.notify_one();
@@ -220,7 +220,7 @@ impl CacheRecovery {
 
     /// Updates the progress, and schedules the comparisons for a removed member. Returns the fact to store.
     pub(crate) fn checkpoint(&self) -> Option<(FactKey, Option<Bytes>)> {
-        if !self.local.has_cache_rules() || !self.local.is_member() {
+        if !self.local.is_member() {
             return None;
         }
         let view = self.local.view.load();

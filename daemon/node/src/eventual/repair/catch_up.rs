@@ -24,7 +24,7 @@ impl AntiEntropy {
     pub(crate) async fn catch_up_after_lapse(self: Arc<Self>, peer: NodeId, through: Sequence) -> ReplicationResponse {
         let mut backoff = self.local.options.resend_pauses();
         tracing::info!(%peer, "a peer trimmed log entries that this node had not received; catching up by anti-entropy");
-        let mut is_cache_current = !self.local.has_cache_rules();
+        let mut is_cache_current = false;
         loop {
             match self.try_catch_up(peer, &mut is_cache_current).await {
                 Ok(tally) => {

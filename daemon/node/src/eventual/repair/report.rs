@@ -9,7 +9,7 @@ use isochrone_replica::Sequence;
 
 use crate::cluster::view::ClusterView;
 use crate::eventual::repair::AntiEntropy;
-use crate::wire::error::REFUSED;
+use crate::eventual::sender::StreamFailure;
 
 impl AntiEntropy {
     /// The replication status of eventual keys.
@@ -45,10 +45,10 @@ impl AntiEntropy {
                 backlog_bytes: Some(head.0.saturating_sub(at.0).saturating_mul(average)),
                 oldest_ms: self.age_of_next(at, head),
                 lapsed_since: lock(&self.repair.lapsed_since).get(&peer).map(|since| since.millis()),
-                refusal: lock(&self.operations.refusals_of_peers)
-                    .get(&peer)
-                    .and_then(|reason| reason.strip_prefix(REFUSED))
-                    .map(trim_separator),
+                refusal: match lock(&self.operations.refusals_of_peers).get(&peer) {
+                    Some(StreamFailure::Refused(reason)) => Some(reason.clone()),
+                    Some(StreamFailure::Other(_)) | None => None,
+                },
             })
             .collect();
         reports.sort_by(|a, b| (&a.region, &a.node).cmp(&(&b.region, &b.node)));
@@ -150,8 +150,4 @@ impl AntiEntropy {
 fn replicas(view: &ClusterView) -> impl Iterator<Item = NodeId> + '_ {
     let class = &view.placement.eventual;
     std::iter::once(class.current()).chain(class.next()).flat_map(|table| table.members().iter().copied())
-}
-
-fn trim_separator(reason: &str) -> String {
-    reason.trim_start_matches([':', ' ']).to_owned()
 }

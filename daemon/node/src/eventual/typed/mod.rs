@@ -150,7 +150,7 @@ impl WritePath {
 
     /// Whether the key is evictable and this daemon is not one of its replicas.
     fn is_remote_cache(&self, view: &ClusterView, wanted: &KeyLookup<'_>, pending: &PendingChange) -> bool {
-        pending.evictable && self.local.has_cache_rules() && !view.reads_here(wanted.spec, wanted.slot)
+        pending.evictable && !view.reads_here(wanted.spec, wanted.slot)
     }
 
     /// The state to merge before the change, if it needs one.

@@ -1,13 +1,10 @@
-//! What heartbeats repair, pass on, and exchange with earlier releases.
+//! What heartbeats repair and pass on.
 
-use isochrone_ident::NodeId;
 use tokio::time::{Instant, sleep};
 
 use super::ms;
 use super::world::{OPTIONS, World, numbered};
 use crate::cluster::RegionPurged;
-use crate::cluster::journal::PurgeVector;
-use crate::cluster::wire::{CacheCall, CatchUp, decode, encode};
 
 #[tokio::test(start_paused = true)]
 async fn u1_caches_whose_disks_take_longer_than_a_push_waits_still_confirm() {
@@ -37,25 +34,4 @@ async fn u9_a_cache_that_reaches_one_of_five_gets_its_lease_and_the_purges_from_
     world.split(&[1, 2]);
     sleep(OPTIONS.lease).await;
     assert!(world.proxy(1).is_isolated() && world.proxy(2).is_isolated());
-}
-
-#[tokio::test(start_paused = true)]
-async fn u3_a_cache_exchanges_missed_purges_and_leases_with_release_0_3_0() {
-    let world = World::new(2, "shield = false", numbered).await;
-    let before = world.get(0, "/a").await;
-    world.state().daemons[1].rejects_sync = true;
-    world.partition(1);
-    world.purge_tag(0, "/b").await;
-    world.purge_tag(1, "/a").await;
-    // Only the latest push is repeated, so the earlier one has to be fetched.
-    world.purge_tag(1, "/c").await;
-    world.heal().await;
-    assert!(world.proxy(0).is_isolated(), "it does not know yet that the peer is old");
-
-    let heartbeat = encode(&CacheCall::Heartbeat { applied: PurgeVector::default(), lease: OPTIONS.lease });
-    let response: CatchUp = decode(&world.proxy(0).handle_peer_call(NodeId(1), &heartbeat).await.unwrap()).unwrap();
-    assert!(response.missed.len() == 1 && response.applied.is_some(), "{response:?}");
-    sleep(2 * OPTIONS.heartbeat).await;
-    assert!(!world.proxy(0).is_isolated());
-    assert_ne!(world.get(0, "/a").await.text(), before.text());
 }

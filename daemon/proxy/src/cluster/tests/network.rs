@@ -12,7 +12,6 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::ms;
 use super::world::World;
-use crate::cluster::wire::{CacheCall, decode};
 use crate::cluster::{CacheMember, CachePeers, PeerChannel, PeerFault};
 
 const REGIONS: [&str; 3] = ["us-east", "eu-west", "ap-northeast"];
@@ -79,9 +78,6 @@ impl CachePeers for DaemonRun {
             daemon_run.travel(to).await;
             let fault = if daemon_run.world.state().daemons[to].has_no_cache { PeerFault::NoCache } else { PeerFault::Unanswered };
             let (other, proxy) = daemon_run.world.running(to).ok_or(fault)?;
-            if daemon_run.world.state().daemons[to].rejects_sync && matches!(decode(&body), Some(CacheCall::Sync { .. })) {
-                return Err(fault);
-            }
             let response = proxy.handle_peer_call(NodeId(daemon_run.me as u128), &body).await;
             other.travel(daemon_run.me).await;
             response.ok_or(fault)

@@ -44,8 +44,6 @@ pub(super) struct Machine {
     pub(super) site: Option<Site>,
     pub(super) starts: u64,
     pub(super) has_no_cache: bool,
-    /// Whether it rejects the heartbeat of release 0.4.0 and later.
-    pub(super) rejects_sync: bool,
     /// Its store: the contents, the sync latency, and whether writes fail.
     pub(super) kept: Option<Bytes>,
     pub(super) journal: Vec<Bytes>,

@@ -9,7 +9,7 @@ use futures_util::stream::{self, BoxStream};
 use isochrone_ident::NodeId;
 use serde_json::json;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::TailError;
 use super::tap::{PollHead, Subscription};
@@ -38,8 +38,6 @@ struct Collector {
 enum DaemonState {
     Watching,
     Unreachable,
-    /// It runs a release without `tail`.
-    Unsupported,
     NoProxy,
     Refused(String),
     Left,
@@ -97,7 +95,6 @@ impl DaemonState {
         let (state, detail) = match self {
             Self::Watching => ("watching", None),
             Self::Unreachable => ("unreachable", Some("its requests are missing until it responds again")),
-            Self::Unsupported => ("unsupported", Some("it runs an older release; upgrade it to see its requests")),
             Self::NoProxy => ("no-proxy", Some("`proxy.listen` is not set there")),
             Self::Refused(reason) => ("refused", Some(reason.as_str())),
             Self::Left => ("left", Some("it is no longer a member")),
@@ -140,7 +137,8 @@ impl Poller {
             let state = match self.call(self.poll.clone()).await {
                 Ok(response) => self.accept(&response),
                 Err(PeerFault::NoCache) => DaemonState::NoProxy,
-                Err(PeerFault::Unanswered) => self.diagnose().await,
+                Err(PeerFault::Unanswered) if self.is_member() => DaemonState::Unreachable,
+                Err(PeerFault::Unanswered) => DaemonState::Left,
             };
             if reported.as_ref() != Some(&state) {
                 self.own.queue.update(|batch| drop(batch.states.insert(Some(node), state.line(Some(&self.member)))));
@@ -176,20 +174,7 @@ impl Poller {
         DaemonState::Watching
     }
 
-    /// Finds out why a poll failed. An older release responds to a call that every release knows, and rejects a poll without delay.
-    async fn diagnose(&mut self) -> DaemonState {
-        if !self.cluster.peers.members().iter().any(|member| member.node == self.member.node) {
-            return DaemonState::Left;
-        }
-        let known = encode(&CacheCall::Hints { changed: Vec::new(), spent: Vec::new() });
-        if self.cluster.peers.call(self.member.node, known, POLL_TIMEOUT / 2, false).await.is_err() {
-            return DaemonState::Unreachable;
-        }
-        let began = Instant::now();
-        match self.call(self.poll.clone()).await {
-            Ok(response) => self.accept(&response),
-            Err(_) if began.elapsed() < POLL_TIMEOUT / 2 => DaemonState::Unsupported,
-            Err(_) => DaemonState::Unreachable,
-        }
+    fn is_member(&self) -> bool {
+        self.cluster.peers.members().iter().any(|member| member.node == self.member.node)
     }
 }
