@@ -101,7 +101,7 @@ use crate::wire::error::ExchangeError;
 
 /// The time that a batch may take, including its retries.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a daemon that has not heard of cluster format 3 waits for the other members to report it.
+/// How long a daemon that has just joined waits for the other members to report the cluster format.
 const FORMAT_WAIT: Duration = Duration::from_secs(1);
 const SCRIPT_CACHE_BYTES: usize = 16 << 20;
 /// The longest pause before a request is sent again to a busy peer.

@@ -88,7 +88,7 @@ pub(crate) const REDIS: ServiceId = ServiceId(50);
 pub(crate) const REVALIDATE: ServiceId = ServiceId(51);
 /// The receiver's system time (E4). The request is empty.
 pub(crate) const CLOCK: ServiceId = ServiceId(52);
-/// The number of a cache's keys in some slots. Releases before cluster format 5 refuse it.
+/// The number of a cache's keys in some slots.
 pub(crate) const COUNT: ServiceId = ServiceId(53);
 /// The same for the keys with a TTL. Releases before cluster format 7 refuse it.
 pub(crate) const COUNT_EXPIRING: ServiceId = ServiceId(55);
