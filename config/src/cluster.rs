@@ -59,8 +59,7 @@ pub struct ClusterSpec {
     services: ServiceSettings,
 }
 
-/// [`ClusterSpec::read_large`] leaves out files with up to this many origins. They are quick to validate, and may go to a daemon of 0.3.0,
-/// which needs their durations respelled.
+/// [`ClusterSpec::read_large`] leaves out files with up to this many origins. They are quick to validate.
 const SMALL_FILE_ORIGINS_MAX: usize = 1024;
 
 const REMOVED: &str = "removed_namespaces";

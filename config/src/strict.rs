@@ -44,7 +44,7 @@ pub(crate) struct ParsedSource {
     pub(crate) problems: Vec<Problem>,
     /// Whether the text had TOML syntax errors, in which case a key that seems to be missing may be present.
     pub(crate) has_syntax_errors: bool,
-    /// Replacements for parts of the text, which inline the files that it references and respell durations.
+    /// Replacements for parts of the text, which inline the files that it references.
     pub(crate) replacements: Vec<(Range<usize>, String)>,
 }
 

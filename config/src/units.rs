@@ -198,13 +198,6 @@ impl FromStr for Span {
     }
 }
 
-/// Rewrites a duration that releases before 0.4.0 cannot read, such as `10m` or `1h30min`. Returns `None` for any other text.
-pub(crate) fn respell_for_older_releases(text: &str) -> Option<String> {
-    let (.., unit) = split_number(text)?;
-    let is_readable = unit.is_empty() || TIMES.iter().any(|(name, _)| *name == unit);
-    text.parse::<Span>().ok().filter(|_| !is_readable).map(|span| span.to_string())
-}
-
 impl TryFrom<String> for Span {
     type Error = InvalidUnit;
 

@@ -129,7 +129,7 @@ impl InboundLimits {
 #[derive(Debug, Default)]
 pub(crate) struct CallOutcomes {
     pub(crate) outcomes: Vec<CallOutcome>,
-    answered: usize,
+    responded: usize,
 }
 
 impl CallOutcomes {
@@ -139,9 +139,9 @@ impl CallOutcomes {
     /// Records an outcome. Responses beyond the limit add no information, and must not crowd out failures.
     fn record(&mut self, outcome: CallOutcome) {
         let response = matches!(outcome, CallOutcome::Answered(_));
-        let count = if response { self.answered } else { self.outcomes.len() - self.answered };
+        let count = if response { self.responded } else { self.outcomes.len() - self.responded };
         if count < Self::MAX {
-            self.answered += usize::from(response);
+            self.responded += usize::from(response);
             self.outcomes.push(outcome);
         }
     }

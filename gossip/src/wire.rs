@@ -123,7 +123,7 @@ pub struct ServiceId(pub u8);
 pub(crate) enum GreetingFrame {
     /// The greeting of wire versions 0 and 1.
     Hello(PeerHello),
-    /// May follow the hello: see [`crate::Admission::note_for`]. Release 0.3.0 neither sends nor reads it.
+    /// May follow the hello: see [`crate::Admission::note_for`].
     Note(Bytes),
 }
 

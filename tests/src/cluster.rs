@@ -106,7 +106,7 @@ async fn follow_commands(shared: &Shared, me: usize, node: &Node) {
     while shared.order(me) != HostCommand::Stop {
         if shared.order(me) == HostCommand::Leave {
             let progress = node.departure(node_id(&shared.shape, me, shared.disks_lost_by(me)), DepartureOrder::Begin).await;
-            shared.note(format_args!("leaves {me} {progress:?}"));
+            shared.record(format_args!("leaves {me} {progress:?}"));
         }
         tokio::time::sleep(REPORT_EVERY).await;
     }
@@ -180,7 +180,7 @@ async fn observe(shared: &Arc<Shared>, me: usize, node: &Node, api: &Api, site: 
         }
         if leader != report.leader {
             leader = report.leader.clone();
-            shared.note(format_args!("leader {me} {leader:?}"));
+            shared.record(format_args!("leader {me} {leader:?}"));
         }
         if report.backlog == 0 && !report.is_lapsed() {
             lock(&shared.clean)[me] = elapsed();
@@ -218,7 +218,7 @@ async fn observe(shared: &Arc<Shared>, me: usize, node: &Node, api: &Api, site: 
 async fn remove_lost_member(shared: &Shared, node: &Node) {
     let Some(gone) = lock(&shared.pending_removals).first().copied() else { return };
     let removed = Operator::remove_member(node, gone, false).await;
-    shared.note(format_args!("removes {gone} {removed:?}"));
+    shared.record(format_args!("removes {gone} {removed:?}"));
     // An earlier attempt may have succeeded without a response.
     if matches!(removed, Ok(()) | Err(isochrone_edge::OperatorRefusal::NotFound(_))) {
         lock(&shared.pending_removals).retain(|&id| id != gone);

@@ -36,7 +36,7 @@ pub(crate) async fn run(shared: Arc<Shared>, node: Node, incarnation: u64) {
         };
         let text = file_with(&shared.cluster_file, policies);
         let applied = node.apply(ApplyRequest { text, dry_run: false, expected_revision: None }).await;
-        shared.note(format_args!("applies {policies:?}: {:?}", applied.as_ref().map(|applied| applied.revision)));
+        shared.record(format_args!("applies {policies:?}: {:?}", applied.as_ref().map(|applied| applied.revision)));
         *lock(&shared.changes_policies) = applied.is_err() || policies[0] != LAST_POLICY;
     }
 }

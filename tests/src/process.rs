@@ -390,7 +390,7 @@ pub fn signal(pid: u32, name: &str) {
 /// Sends one HTTP/1.1 request on a new connection. `None` if there is no response.
 #[must_use]
 pub fn request(to: SocketAddr, method: &str, path: &str, body: &[u8]) -> Option<(u16, Vec<u8>)> {
-    match ask(to, method, path, &[], body, Duration::from_secs(10)) {
+    match try_request(to, method, path, &[], body, Duration::from_secs(10)) {
         Attempt::Answered(response) => Some((response.status.as_u16(), response.body.to_vec())),
         Attempt::NotListening | Attempt::Lost => None,
     }
@@ -398,7 +398,7 @@ pub fn request(to: SocketAddr, method: &str, path: &str, body: &[u8]) -> Option<
 
 /// Sends one HTTP/1.1 request with extra headers on a new connection. `timeout` is the timeout for each read.
 #[must_use]
-pub fn ask(to: SocketAddr, method: &str, path: &str, headers: &[(&str, String)], body: &[u8], timeout: Duration) -> Attempt {
+pub fn try_request(to: SocketAddr, method: &str, path: &str, headers: &[(&str, String)], body: &[u8], timeout: Duration) -> Attempt {
     let Ok(mut stream) = TcpStream::connect_timeout(&to, Duration::from_secs(2)) else { return Attempt::NotListening };
     let mut head = format!("{method} {path} HTTP/1.1\r\nhost: {to}\r\nconnection: close\r\ncontent-length: {}\r\n", body.len());
     headers.iter().for_each(|(name, value)| head.push_str(&format!("{name}: {value}\r\n")));

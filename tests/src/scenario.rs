@@ -38,7 +38,7 @@ pub fn play<T: 'static>(plan: &Plan, script: impl AsyncFnOnce(Scenario) -> T + '
 
 impl Scenario {
     /// Sends a request to a daemon's API.
-    pub async fn ask(&self, daemon: usize, method: Method, path: &str, fields: &[(&str, &str)], body: &str) -> ApiResponse {
+    pub async fn request(&self, daemon: usize, method: Method, path: &str, fields: &[(&str, &str)], body: &str) -> ApiResponse {
         let fields: Vec<_> = fields.iter().map(|&(name, value)| (name, value.to_owned())).collect();
         let call = request(method, path, &fields, body.to_owned().into());
         self.at(daemon, async move |_, api| send(&api, call).await).await
@@ -51,12 +51,12 @@ impl Scenario {
 
     /// Like [`Self::put`], with headers.
     pub async fn put_with(&self, daemon: usize, key: &str, headers: &[(&str, &str)], value: &str) -> u16 {
-        self.ask(daemon, Method::PUT, &format!("/v1/kv/{key}"), headers, value).await.status.as_u16()
+        self.request(daemon, Method::PUT, &format!("/v1/kv/{key}"), headers, value).await.status.as_u16()
     }
 
     /// Reads `namespace/key`, which may have a query.
     pub async fn get(&self, daemon: usize, key: &str) -> ApiResponse {
-        self.ask(daemon, Method::GET, &format!("/v1/kv/{key}"), &[], "").await
+        self.request(daemon, Method::GET, &format!("/v1/kv/{key}"), &[], "").await
     }
 
     /// Deletes `namespace/key`.
@@ -64,7 +64,7 @@ impl Scenario {
     /// # Panics
     /// If that fails.
     pub async fn delete(&self, daemon: usize, key: &str) {
-        assert_eq!(self.ask(daemon, Method::DELETE, &format!("/v1/kv/{key}"), &[], "").await.status, 204, "{key}");
+        assert_eq!(self.request(daemon, Method::DELETE, &format!("/v1/kv/{key}"), &[], "").await.status, 204, "{key}");
     }
 
     /// Gets the fill token of `namespace/key`, which is valid for a minute.
@@ -81,7 +81,7 @@ impl Scenario {
     /// # Panics
     /// If that fails.
     pub async fn invalidate(&self, daemon: usize, target: &str) -> Vec<String> {
-        let response = self.ask(daemon, Method::POST, &format!("/v1/invalidate/{target}"), &[], "").await;
+        let response = self.request(daemon, Method::POST, &format!("/v1/invalidate/{target}"), &[], "").await;
         assert_eq!(response.status, 200, "{response:?}");
         let receipt: serde_json::Value = serde_json::from_slice(&response.body).expect("JSON");
         let missing = receipt["regions"].as_array().into_iter().flatten().filter(|region| region["applied"] != true);

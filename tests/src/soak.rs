@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::clients::request_queue::Attempt;
-use crate::process::{Authority, Daemon, SOON, ask, free_address, regions_under, request};
+use crate::process::{Authority, Daemon, SOON, free_address, regions_under, request, try_request};
 use crate::redis::{CLUSTER_FILE, Reply};
 
 const REGIONS: usize = 3;
@@ -142,7 +142,7 @@ impl Deployment for Processes {
             ApiCall::SetFields(fields) => ("POST", map_path, json!({"set": fields}).to_string()),
             ApiCall::RemoveField(name) => ("POST", map_path, json!({"remove": [name]}).to_string()),
         };
-        let send = move || ask(address, method, &path, &headers, body.as_bytes(), SOON);
+        let send = move || try_request(address, method, &path, &headers, body.as_bytes(), SOON);
         let Ok(Attempt::Answered(response)) = spawn_blocking(send).await else { return Err("no response".to_owned()) };
         let age = response.text("isochrone-age-ms").and_then(|age| age.parse().ok()).map(Duration::from_millis);
         let mut reply = ApiReply { age, token: response.text("isochrone-fill").map(str::to_owned), ..ApiReply::default() };

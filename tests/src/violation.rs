@@ -92,14 +92,14 @@ pub struct ViolationLog(Mutex<Vec<RunViolation>>);
 
 impl ViolationLog {
     /// Records a violation.
-    pub fn note(&self, kind: ViolationKind, detail: &str) {
+    pub fn record(&self, kind: ViolationKind, detail: &str) {
         lock(&self.0).push(kind.because(detail));
     }
 
     /// Records [`ViolationKind::Unexpected`] unless `holds`.
     pub fn expect(&self, holds: bool, what: &str) {
         if !holds {
-            self.note(ViolationKind::Unexpected, what);
+            self.record(ViolationKind::Unexpected, what);
         }
     }
 

@@ -66,7 +66,7 @@ pub(crate) struct SectionedFile {
     bytes: usize,
 }
 
-/// A section with referenced files inlined and durations respelled.
+/// A section with referenced files inlined.
 enum FilledPart {
     Origin(Arc<SiteText>),
     Other(String),
@@ -103,7 +103,7 @@ impl SectionedFile {
         Some(Self { spec: finish(others, path).ok()?.with_sites(sites, sources), parts, bytes: text.len() })
     }
 
-    /// The text with referenced files inlined and durations respelled.
+    /// The text with referenced files inlined.
     pub(crate) fn filled(&self) -> String {
         let texts = self.parts.iter().map(|part| match part {
             FilledPart::Origin(text) => &*text.filled,

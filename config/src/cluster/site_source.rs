@@ -41,7 +41,7 @@ impl Eq for WrittenOrigins {}
 
 /// The text of one `[[origin]]` with its subtables, which is valid on its own.
 pub(crate) struct SiteText {
-    /// With referenced files inlined and durations respelled.
+    /// With referenced files inlined.
     pub(crate) filled: Box<str>,
     /// The text before that, if it differs and references no files.
     pub(crate) written: Option<Box<str>>,

@@ -11,7 +11,6 @@ use crate::key_spec::{KeySpec, Kind};
 use crate::nearest::nearest;
 use crate::problem::{Fault, Origin, Problem};
 use crate::schema::{SchemaEntry, find_among, names_among};
-use crate::units::respell_for_older_releases;
 use crate::value::{Field, HIDDEN, Row, Value, from_toml};
 
 /// The maximum size of a fixed response, and of an HTML page read from a file, in bytes.
@@ -66,11 +65,6 @@ impl StrictReader<'_> {
             (Kind::Page, DeValue::String(text)) if wanted.is_item => self.page(path, &value.span(), text),
             (Kind::Page, DeValue::String(text)) if text.len() as u64 <= PAGE_BYTES_MAX => Some(Value::Text(text.to_string())),
             (kind, typed) => {
-                if let (Kind::Span { .. } | Kind::AutoSpan { .. }, DeValue::String(text)) = (kind, typed)
-                    && let Some(respelled) = respell_for_older_releases(text)
-                {
-                    self.replace_value(&value.span(), &respelled);
-                }
                 let read = from_toml(kind, typed, &self.base).map(|read| read.hidden_if(wanted.is_secret));
                 if read.is_none() {
                     self.invalid(wanted, path, &value.span());

@@ -224,19 +224,6 @@ fn a_file_that_was_pasted_and_saved_as_utf_16_is_applied_as_plain_toml() {
 }
 
 #[test]
-fn durations_are_stored_as_older_releases_read_them() {
-    let file = |ttl: &str, max: &str| {
-        format!(
-            "[[namespace]]\nname = 'a'\nmode = 'eventual'\nttl_default = {ttl} # 10m\nttl_max = '1.5d'\n\
-             [[origin]]\nhosts = ['10m']\nupstreams = ['http://a']\ncache = {{ ttl = {max} }}\n"
-        )
-    };
-    let (written, respelled) = (file("'10m'", "'1h30min'"), file("\"10min\"", "\"90min\""));
-    assert_eq!(parse(&written), parse(&respelled));
-    assert_eq!(isochrone_config::stored_text(&written).unwrap(), isochrone_config::hide_origins(&respelled));
-}
-
-#[test]
 fn only_an_evictable_namespace_chooses_what_it_evicts_and_whether_it_uses_the_disk() {
     let settings = "evict = \"expiring\"\ndisk = false\n";
     let text = format!("[[namespace]]\nname = \"cache\"\nmode = \"eventual\"\n{settings}");

@@ -90,12 +90,12 @@ impl Backend for Node {
         self.components.execute_idempotent(command, |command| Box::pin(self.components.saga_driver.begin_saga(command)))
     }
 
-    fn read_saga(&self, ask: SagaLookup) -> BoxFuture<'_, Result<SagaResponse, Refusal>> {
-        Box::pin(self.components.saga_driver.read_saga(ask))
+    fn read_saga(&self, lookup: SagaLookup) -> BoxFuture<'_, Result<SagaResponse, Refusal>> {
+        Box::pin(self.components.saga_driver.read_saga(lookup))
     }
 
-    fn cancel_saga(&self, ask: SagaLookup) -> BoxFuture<'_, Result<SagaResponse, Refusal>> {
-        Box::pin(self.components.saga_driver.cancel_saga(ask))
+    fn cancel_saga(&self, lookup: SagaLookup) -> BoxFuture<'_, Result<SagaResponse, Refusal>> {
+        Box::pin(self.components.saga_driver.cancel_saga(lookup))
     }
 
     fn list_sagas(&self, list: SagaList) -> BoxFuture<'_, Result<SagaPage, Refusal>> {

@@ -194,19 +194,19 @@ impl NodeComponents {
     /// Serves a call whose response may exceed one frame, by streaming it in chunks. An empty chunk ends the response. A stream that ends
     /// without one means that the call was refused.
     pub(crate) async fn serve_in_pieces(self: Arc<Self>, from: NodeId, channel: Channel) -> Option<()> {
-        let (mut out, mut asked) = channel.split();
-        let ask = timeout(self.local.options.read_deadline, asked.message()).await.ok()?.ok()??;
+        let (mut out, mut incoming) = channel.split();
+        let request = timeout(self.local.options.read_deadline, incoming.message()).await.ok()?.ok()??;
         let deadline = Instant::now() + self.local.options.read_deadline;
-        let response = match wire::read::<(ServiceId, Bytes)>(&ask).ok()? {
-            (wire::READ, body) => self.reads.serve_read(from, &ask.with(body), deadline).await.ok()?,
-            (wire::READ_UNLESS_LARGE, body) => self.reads.serve_unless_large(from, &ask.with(body), deadline).await.ok()?,
-            (wire::BACKUP, body) => crate::backup::serve_peer(&self.backup, &ask.with(body)).await.ok()?,
-            (service @ (wire::FETCH | wire::FETCH_TABLE), body) => self.slot_fetcher.serve_fetch(service, &ask.with(body)).ok()?,
-            (service @ (wire::PULL | wire::PULL_KEYS), body) => self.states.serve_pull(service, from, &ask.with(body)).ok()?,
+        let response = match wire::read::<(ServiceId, Bytes)>(&request).ok()? {
+            (wire::READ, body) => self.reads.serve_read(from, &request.with(body), deadline).await.ok()?,
+            (wire::READ_UNLESS_LARGE, body) => self.reads.serve_unless_large(from, &request.with(body), deadline).await.ok()?,
+            (wire::BACKUP, body) => crate::backup::serve_peer(&self.backup, &request.with(body)).await.ok()?,
+            (service @ (wire::FETCH | wire::FETCH_TABLE), body) => self.slot_fetcher.serve_fetch(service, &request.with(body)).ok()?,
+            (service @ (wire::PULL | wire::PULL_KEYS), body) => self.states.serve_pull(service, from, &request.with(body)).ok()?,
             _ => return None,
         };
         send_pieces(&mut out, &response).await.ok()?;
         // Keep the stream open until the caller has received everything.
-        asked.recv().await.ok().map(drop)
+        incoming.recv().await.ok().map(drop)
     }
 }

@@ -47,8 +47,8 @@ pub enum PlantedBug {
     VerdictSharedByRules,
     /// U9: a relay grants leases that outlast its own.
     RelayExtendsLease,
-    /// U10: a purge settles without a majority of the voters.
-    VotersNotAwaited,
+    /// U10: a purge settles without a majority of the grantors.
+    GrantorsNotAwaited,
     /// U9: a cache does not fetch the purges of those that get their lease from it.
     NoReverseSync,
     /// I1: only cookies and `Authorization` count as naming a user.

@@ -163,7 +163,7 @@ impl Session {
     }
 
     /// Adds a dependency on a write and on its causes.
-    pub fn note_write(&mut self, version: Version, causes: &Causes) {
+    pub fn record_write(&mut self, version: Version, causes: &Causes) {
         self.note(version.node, version.hlc);
         self.join(&causes.0);
     }

@@ -208,7 +208,7 @@ impl AsyncUdpSocket for Socket {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let Some(to) = self.world.number_at(transmit.destination.ip()) else { return Ok(()) };
         let passes = lock(&self.world.net).passes(self.me, to, transmit.contents.len());
-        self.world.note(format_args!("packet {} {to} {} {passes}", self.me, transmit.contents.len()));
+        self.world.record(format_args!("packet {} {to} {} {passes}", self.me, transmit.contents.len()));
         if let Some([_, source]) = connection_ids(transmit.contents) {
             lock(&self.handshakes).insert(source.to_vec(), Instant::now());
             lock(&self.world.net).connection_ids.insert(source.to_vec());

@@ -20,7 +20,7 @@ impl Trace {
     }
 
     /// Adds an event.
-    pub fn note(&mut self, at: Duration, event: std::fmt::Arguments<'_>) {
+    pub fn record(&mut self, at: Duration, event: std::fmt::Arguments<'_>) {
         let line = format!("{:>12} {event}\n", at.as_micros());
         self.events += 1;
         self.hasher.update(line.as_bytes());

@@ -157,8 +157,8 @@ impl World {
     }
 
     /// Adds an event on the current host to the trace.
-    pub fn note(&self, event: fmt::Arguments<'_>) {
-        lock(&self.trace).note(elapsed(), event);
+    pub fn record(&self, event: fmt::Arguments<'_>) {
+        lock(&self.trace).record(elapsed(), event);
     }
 
     /// The wall clock of a node.

@@ -67,19 +67,19 @@ impl Client {
         }
     }
 
-    async fn ask(&mut self, call: Call) -> Option<ApiResponse> {
+    async fn request(&mut self, call: Call) -> Option<ApiResponse> {
         let (daemon, travel) = (self.rng.random_range(0..self.shared.shape.nodes.len()), self.rng.random_range(1..15));
         let response = match send_once(&self.shared, daemon, Duration::from_millis(travel), call).await {
             Attempt::Answered(response) => Some(response),
             Attempt::NotListening | Attempt::Lost => None,
         };
         let status = response.as_ref().map_or(0, |response| response.status.as_u16());
-        self.shared.note(format_args!("bank {} at {daemon} {status}", self.number));
+        self.shared.record(format_args!("bank {} at {daemon} {status}", self.number));
         response.filter(|response| response.status.is_success())
     }
 
     async fn accounts(&mut self) -> Option<Accounts> {
-        let response = self.ask(transaction(&read_all(), &[])).await?;
+        let response = self.request(transaction(&read_all(), &[])).await?;
         let (accounts, sum) = parse_accounts(&response)?;
         check_sum(&self.shared, sum);
         Some(accounts)
@@ -106,7 +106,7 @@ impl Client {
         let headers = [("idempotency-key", format!("bank-{}-{}", self.number, self.requests))];
         let (tries, headers) = if self.rng.random() { (3, &headers[..]) } else { (1, &headers[..0]) };
         for _ in 0..tries {
-            if self.ask(transaction(&body, headers)).await.is_some() {
+            if self.request(transaction(&body, headers)).await.is_some() {
                 return;
             }
         }
@@ -117,7 +117,7 @@ impl Client {
         let wait_ms = if self.rng.random() { 3_000 } else { 0 };
         let body = json!({"owner": format!("client {}", self.number), "ttl_ms": TTL.as_millis() as u64, "wait_ms": wait_ms});
         let asked = elapsed();
-        let Some(response) = self.ask(post("/v1/locks/bank/door", &body, &[])).await else { return };
+        let Some(response) = self.request(post("/v1/locks/bank/door", &body, &[])).await else { return };
         let held: Value = serde_json::from_slice(&response.body).unwrap_or_default();
         let (Some(token), Some(lease)) = (held["token"].as_u64(), held["lease"].as_str()) else { return };
         // The daemon renews a waiter's lease while it waits, so only the response says how much of it is left.
@@ -131,7 +131,7 @@ impl Client {
         }
         self.record_release(token);
         if self.rng.random_ratio(2, 3) {
-            self.ask(request(Method::DELETE, &format!("/v1/locks/bank/door?lease={lease}"), &[], bytes::Bytes::new())).await;
+            self.request(request(Method::DELETE, &format!("/v1/locks/bank/door?lease={lease}"), &[], bytes::Bytes::new())).await;
         } else if self.rng.random() {
             // Write after the lease has expired, like a client that was paused. Fencing exists for this case.
             tokio::time::sleep(TTL * 2).await;
@@ -171,7 +171,7 @@ impl Client {
         let before = lock(&self.shared.observed_lock).written;
         let headers = [("isochrone-fence", format!("bank/door={token}"))];
         let call = request(Method::PUT, "/v1/kv/bank/room", &headers, token.to_string().into());
-        if self.ask(call).await.is_some() {
+        if self.request(call).await.is_some() {
             if token < before {
                 lock(&self.shared.history)
                     .violate(ViolationKind::LockOrder, format!("a write with token {token} was accepted after one with {before}"));

@@ -79,7 +79,7 @@ async fn replace_both(shared: &Shared, api: &Api, me: usize, keys: [String; 2]) 
             (200 | 412, None) => StrongResult::NotApplied,
             (status, _) => result_of_failure(status),
         };
-        shared.note(format_args!("leased {me} transaction {} {result:?}", id.0));
+        shared.record(format_args!("leased {me} transaction {} {result:?}", id.0));
         lock(&shared.strong).end(id, me, asked, elapsed(), result);
     }
 }

@@ -39,7 +39,7 @@ pub async fn client(shared: Arc<Shared>, api: Api, node: usize, incarnation: u64
     loop {
         tokio::time::sleep(Duration::from_millis(client.rng.random_range(1..=PAUSE_MS_MAX))).await;
         if matches!(client.shared.stage(), Stage::Work) && client.shared.is_listening(node) {
-            client.ask().await;
+            client.request().await;
         }
     }
 }
@@ -55,7 +55,7 @@ struct Client {
 }
 
 impl Client {
-    async fn ask(&mut self) {
+    async fn request(&mut self) {
         let name = self.name();
         let (kind, ttl_ms) = (self.rng.random_range(0..100), self.rng.random_range(1_000..4_000));
         match kind {
@@ -107,7 +107,7 @@ impl Client {
     async fn write(&self, id: WriteId, call: Call) {
         let response = send(&self.api, call).await;
         let outcome = response.outcome();
-        self.shared.note(format_args!("write {} {} {} {outcome:?}", self.node, id.0, response.status.as_u16()));
+        self.shared.record(format_args!("write {} {} {} {outcome:?}", self.node, id.0, response.status.as_u16()));
         lock(&self.shared.history).end(id, outcome);
     }
 
@@ -129,11 +129,11 @@ impl Client {
         let headers = [("content-type", "application/x-ndjson".to_owned())];
         let response = send(&self.api, request(Method::POST, "/v1/batch", &headers, body.into())).await;
         let responses = response.lines();
-        self.shared.note(format_args!("batch {} {} {}", self.node, response.status.as_u16(), responses.len()));
+        self.shared.record(format_args!("batch {} {} {}", self.node, response.status.as_u16(), responses.len()));
         for (id, response) in ids.into_iter().zip(responses) {
             let status = response["status"].as_u64().and_then(|s| u16::try_from(s).ok()).unwrap_or(500);
             let outcome = outcome_of(status, response["etag"].as_str().and_then(version_of));
-            self.shared.note(format_args!("line {} {} {status} {outcome:?}", self.node, id.0));
+            self.shared.record(format_args!("line {} {} {status} {outcome:?}", self.node, id.0));
             lock(&self.shared.history).end(id, outcome);
         }
     }
@@ -143,7 +143,7 @@ impl Client {
         let uri = format!("/v1/kv/{ns}?limit={}", self.rng.random_range(1..=KEYS));
         let response = send(&self.api, request(Method::GET, &uri, &[], Bytes::new())).await;
         let entries = if response.status == StatusCode::OK { response.lines() } else { Vec::new() };
-        self.shared.note(format_args!("list {} {} {}", self.node, response.status.as_u16(), entries.len()));
+        self.shared.record(format_args!("list {} {} {}", self.node, response.status.as_u16(), entries.len()));
         let mut history = lock(&self.shared.history);
         let mut before = None;
         for entry in &entries {
@@ -189,7 +189,7 @@ async fn read(shared: &Shared, api: &Api, node: usize, name: &Name) {
 async fn fetch(shared: &Shared, api: &Api, node: usize, name: &Name) -> Result<Option<ObservedValue>, StatusCode> {
     let response = send(api, request(Method::GET, &path(name), &[], Bytes::new())).await;
     let version = response.version();
-    shared.note(format_args!("read {node} {}/{} {} {version:?}", name.0, name.1, response.status.as_u16()));
+    shared.record(format_args!("read {node} {}/{} {} {version:?}", name.0, name.1, response.status.as_u16()));
     match (response.status, version) {
         (StatusCode::OK, Some(version)) => Ok(Some(ObservedValue { version, value: Some(response.body) })),
         _ if response.is_key_missing() => Ok(None),
@@ -208,7 +208,7 @@ pub(super) async fn put_once(shared: &Shared, api: &Api, node: usize, ns: &str, 
     let id = lock(&shared.history).begin(node, &name, ValueOp::Put { value: value.clone(), expires: false });
     let response = send(api, request(Method::PUT, &path(&name), &[], value)).await;
     let outcome = response.outcome();
-    shared.note(format_args!("write {node} {} {} {outcome:?}", id.0, response.status.as_u16()));
+    shared.record(format_args!("write {node} {} {} {outcome:?}", id.0, response.status.as_u16()));
     lock(&shared.history).end(id, outcome);
     matches!(outcome, WriteOutcome::Acknowledged(_))
 }
@@ -271,7 +271,7 @@ pub async fn read_all_typed(shared: &Shared, api: &Api, node: usize) -> bool {
 async fn fetch_typed(shared: &Shared, api: &Api, node: usize, typed_key: &TypedKey) -> Option<Option<View>> {
     for _ in 0..5 {
         let response = send(api, typed_calls::read(typed_key, &[])).await;
-        shared.note(format_args!("read {node} {:?} {}", typed_key.name, response.status.as_u16()));
+        shared.record(format_args!("read {node} {:?} {}", typed_key.name, response.status.as_u16()));
         match response.status {
             _ if response.is_key_missing() => return Some(None),
             StatusCode::OK => return typed_calls::view_of(typed_key.kind, &response.body).map(|(view, _)| Some(view)),

@@ -14,7 +14,7 @@ use crate::clients::request_queue::Attempt;
 use crate::clients::strong::{headers_of, path, result_of};
 use crate::linear::{Demand, Revision};
 use crate::model::strong::{StrongHistory, StrongOp, StrongResult, value_of};
-use crate::process::ask;
+use crate::process::try_request;
 use crate::shared::lock;
 
 /// The number of keys that all clients contend for.
@@ -48,7 +48,7 @@ impl ProcessClients {
     }
 
     /// Sends one operation to a daemon, without retries, and records the result.
-    pub fn ask(&self, daemon: usize, key: &str, op: StrongOp) -> StrongResult {
+    pub fn request(&self, daemon: usize, key: &str, op: StrongOp) -> StrongResult {
         let asked = self.began.elapsed();
         let id = lock(&self.history).begin(key, op, asked);
         let (method, value) = match op {
@@ -56,7 +56,7 @@ impl ProcessClients {
             StrongOp::Put(_) => ("PUT", Some(value_of(id))),
             StrongOp::Delete(_) => ("DELETE", None),
         };
-        let visit = ask(self.daemons[daemon], method, &path(key), &headers_of(op), value.as_deref().unwrap_or_default(), TIMEOUT);
+        let visit = try_request(self.daemons[daemon], method, &path(key), &headers_of(op), value.as_deref().unwrap_or_default(), TIMEOUT);
         let result = match visit {
             Attempt::NotListening => StrongResult::NotApplied,
             Attempt::Lost => StrongResult::Unknown,
@@ -82,7 +82,7 @@ impl ProcessClients {
                 4 => StrongOp::Delete(demand),
                 _ => StrongOp::Put(demand),
             };
-            match self.ask(daemon, &key, op) {
+            match self.request(daemon, &key, op) {
                 StrongResult::Read(Some(shown), _) => drop(seen.insert(key, shown.revision)),
                 StrongResult::Stored(stored) => drop(seen.insert(key, stored.revision)),
                 _ => {}

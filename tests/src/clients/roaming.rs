@@ -183,14 +183,14 @@ impl RoamingClient {
         self.rng.random_ratio(1, 6)
     }
 
-    async fn ask(&mut self, request: Request, call: Call) -> RequestResult {
+    async fn request(&mut self, request: Request, call: Call) -> RequestResult {
         let travel = Duration::from_millis(self.rng.random_range(1..=TRAVEL_MS_MAX));
         let response = match send_once(&self.shared, request.daemon, travel, call).await {
             Attempt::NotListening => return RequestResult::Refused,
             Attempt::Lost => return RequestResult::Unknown,
             Attempt::Answered(response) => response,
         };
-        self.shared.note(format_args!("roamer {} at {} {}", self.number, request.daemon, response.status.as_u16()));
+        self.shared.record(format_args!("roamer {} at {} {}", self.number, request.daemon, response.status.as_u16()));
         lock(&self.shared.history).responses += 1;
         let good = response.status.is_success() || response.is_key_missing();
         if good && request.quorum && response.text("isochrone-consistency") != Some("quorum") {
@@ -237,12 +237,12 @@ impl RoamingClient {
         let (asked, headers) = self.begin(quorum);
         let (id, call) = self.begin_value(asked, &name, deletes, &headers);
         let before = self.sessions;
-        let outcome = match self.ask(asked, call).await {
+        let outcome = match self.request(asked, call).await {
             RequestResult::Refused => WriteOutcome::Refused,
             RequestResult::Unknown => WriteOutcome::Unknown,
             RequestResult::Answered(response) => response.outcome(),
         };
-        self.shared.note(format_args!("write {} {} {outcome:?}", asked.daemon, id.0));
+        self.shared.record(format_args!("write {} {} {outcome:?}", asked.daemon, id.0));
         let mut history = lock(&self.shared.history);
         history.end(id, outcome);
         if outcome == WriteOutcome::Done && before == self.sessions {
@@ -284,7 +284,8 @@ impl RoamingClient {
             history.floor(asked.daemon, &name).max(by_quorum).max(self.session.floor(&name)).filter(|_| durable)
         };
         let before = (self.sessions, self.losses);
-        let RequestResult::Answered(response) = self.ask(asked, request(Method::GET, &path(&name), &headers, Bytes::new())).await else {
+        let RequestResult::Answered(response) = self.request(asked, request(Method::GET, &path(&name), &headers, Bytes::new())).await
+        else {
             return;
         };
         let mut history = lock(&self.shared.history);
@@ -310,7 +311,7 @@ impl RoamingClient {
         let (asked, headers) = self.begin(false);
         let uri = typed_calls::path(&typed_key);
         let call = request(Method::GET, uri.trim_end_matches('/'), &headers, Bytes::new());
-        let RequestResult::Answered(response) = self.ask(asked, call).await else { return };
+        let RequestResult::Answered(response) = self.request(asked, call).await else { return };
         let lines = response.lines();
         let keys: Vec<&str> = lines.iter().filter_map(|line| line["key"].as_str()).collect();
         if response.status.is_success() && (keys.len() != lines.len() || !keys.is_sorted()) {
@@ -323,7 +324,7 @@ impl RoamingClient {
         let quorum = self.wants_quorum();
         let (asked, headers) = self.begin(quorum);
         let id = lock(&self.shared.typed).begin_read(asked);
-        let RequestResult::Answered(response) = self.ask(asked, typed_calls::read(typed_key, &headers)).await else { return None };
+        let RequestResult::Answered(response) = self.request(asked, typed_calls::read(typed_key, &headers)).await else { return None };
         let shown = if response.status.is_success() { Some(self.view(typed_key, &response)?) } else { None };
         if response.text("isochrone-age-ms").is_none() {
             lock(&self.shared.typed).mark_ageless(id);
@@ -387,7 +388,7 @@ impl RoamingClient {
     }
 
     async fn write_once(&mut self, asked: Request, typed_key: &TypedKey, id: OpId, call: Call) {
-        let ended = self.ask(asked, call).await;
+        let ended = self.request(asked, call).await;
         let (ending, shown) = match &ended {
             RequestResult::Refused => (OpOutcome::Refused, None),
             RequestResult::Unknown => (OpOutcome::Unknown, None),
@@ -396,7 +397,7 @@ impl RoamingClient {
                 ending => (ending, None),
             },
         };
-        self.shared.note(format_args!("act {} {} {ending:?}", asked.daemon, id.0));
+        self.shared.record(format_args!("act {} {} {ending:?}", asked.daemon, id.0));
         let mut typed = lock(&self.shared.typed);
         typed.end(id, ending, elapsed());
         let checked = shown.map_or(Ok(()), |(view, _)| typed.check_response(id, typed_key, &view));

@@ -30,7 +30,7 @@ pub struct ScriptedRequest {
     /// Whether it asks for level `quorum`.
     pub quorum: bool,
     /// The operation.
-    pub ask: ScriptOp,
+    pub op: ScriptOp,
 }
 
 /// The operation of a scripted request.
@@ -67,7 +67,7 @@ pub async fn run(shared: Arc<Shared>, lines: Vec<ScriptedRequest>) -> turmoil::R
 impl ScriptedRequest {
     async fn send_request(&self, shared: &Shared) {
         let name: Name = (Namespace::new(self.ns).expect("a namespace's name"), self.key.to_owned());
-        match self.ask {
+        match self.op {
             ScriptOp::Put(length) => {
                 let value = value_of(lock(&shared.history).next_id(), length);
                 let call = self.call(Method::PUT, &name, value.clone());
@@ -93,7 +93,7 @@ impl ScriptedRequest {
             Attempt::Lost => OpOutcome::Unknown,
             Attempt::Answered(response) => typed_calls::outcome_of(response.status.as_u16()),
         };
-        shared.note(format_args!("act {} {} {ending:?}", self.daemon, id.0));
+        shared.record(format_args!("act {} {} {ending:?}", self.daemon, id.0));
         lock(&shared.typed).end(id, ending, elapsed());
     }
 
@@ -109,7 +109,7 @@ impl ScriptedRequest {
             Attempt::Lost => WriteOutcome::Unknown,
             Attempt::Answered(response) => response.outcome(),
         };
-        shared.note(format_args!("write {} {} {outcome:?}", self.daemon, id.0));
+        shared.record(format_args!("write {} {} {outcome:?}", self.daemon, id.0));
         lock(&shared.history).end(id, outcome);
     }
 
@@ -118,7 +118,7 @@ impl ScriptedRequest {
         else {
             return;
         };
-        shared.note(format_args!("read {} {}/{} {}", self.daemon, name.0, name.1, response.status.as_u16()));
+        shared.record(format_args!("read {} {}/{} {}", self.daemon, name.0, name.1, response.status.as_u16()));
         if response.status == StatusCode::OK || response.is_key_missing() {
             lock(&shared.history).read(self.daemon, name, None, shown_of(&response).as_ref());
         }

@@ -112,14 +112,14 @@ impl Client {
     }
 
     /// Makes one attempt at an operation.
-    async fn ask(&mut self, id: StrongId, daemon: usize, op: StrongOp, call: Call) -> StrongResult {
+    async fn request(&mut self, id: StrongId, daemon: usize, op: StrongOp, call: Call) -> StrongResult {
         let (asked, travel) = (elapsed(), self.travel());
         let result = match send_once(&self.shared, daemon, travel, call).await {
             Attempt::NotListening => StrongResult::NotApplied,
             Attempt::Lost => StrongResult::Unknown,
             Attempt::Answered(response) => self.interpret(daemon, op, &response),
         };
-        self.shared.note(format_args!("strong {} at {daemon} {} {result:?}", self.number, id.0));
+        self.shared.record(format_args!("strong {} at {daemon} {} {result:?}", self.number, id.0));
         lock(&self.shared.strong).end(id, daemon, asked, elapsed(), result);
         result
     }
@@ -140,7 +140,7 @@ impl Client {
         let daemon = self.daemon();
         let id = lock(&self.shared.strong).begin(key, StrongOp::Read, elapsed());
         let call = request(Method::GET, &format!("{}{query}", path(key)), &[], Bytes::new());
-        let StrongResult::Read(Some(seen), _) = self.ask(id, daemon, StrongOp::Read, call).await else { return None };
+        let StrongResult::Read(Some(seen), _) = self.request(id, daemon, StrongOp::Read, call).await else { return None };
         self.record_seen(key, seen.revision);
         Some(seen.revision)
     }
@@ -163,7 +163,7 @@ impl Client {
         }
         let mut daemon = self.daemon();
         for left in (0..tries.max(1)).rev() {
-            let result = self.ask(id, daemon, op, call_of(key, id, op, &headers)).await;
+            let result = self.request(id, daemon, op, call_of(key, id, op, &headers)).await;
             if let StrongResult::Stored(stored) = result {
                 self.record_seen(key, stored.revision);
             }
@@ -205,7 +205,7 @@ impl Client {
         };
         for (at, (id, op)) in lines.into_iter().enumerate() {
             let result = responses.get(at).map_or(otherwise, |response| result_of_line(op, response));
-            self.shared.note(format_args!("strong {} line at {daemon} {} {result:?}", self.number, id.0));
+            self.shared.record(format_args!("strong {} line at {daemon} {} {result:?}", self.number, id.0));
             lock(&self.shared.strong).end(id, daemon, asked, elapsed(), result);
         }
     }
@@ -216,7 +216,7 @@ impl Client {
         let call = request(Method::GET, &uri, &[], Bytes::new());
         let Attempt::Answered(response) = send_once(&self.shared, daemon, travel, call).await else { return };
         let entries = if response.status == StatusCode::OK { response.lines() } else { Vec::new() };
-        self.shared.note(format_args!("strong {} list at {daemon} {} {}", self.number, response.status.as_u16(), entries.len()));
+        self.shared.record(format_args!("strong {} list at {daemon} {} {}", self.number, response.status.as_u16(), entries.len()));
         let keys: Vec<&str> = entries.iter().filter_map(|entry| entry["key"].as_str()).collect();
         if keys.len() != entries.len() || !keys.is_sorted_by(|a, b| a < b) {
             lock(&self.shared.history).violate(
@@ -329,7 +329,7 @@ pub(super) async fn call_locally(shared: &Shared, api: &Api, node: usize, key: &
         lock(&shared.history).violate(ViolationKind::BadResponse, format!("daemon {node} shows {text}"));
         StrongResult::NotApplied
     });
-    shared.note(format_args!("strong end {node} {key} {} {result:?}", id.0));
+    shared.record(format_args!("strong end {node} {key} {} {result:?}", id.0));
     lock(&shared.strong).end(id, node, asked, elapsed(), result);
     result
 }

@@ -135,7 +135,7 @@ impl WatchConnection<'_> {
     }
 
     fn trace(&self, event: fmt::Arguments<'_>) {
-        self.shared.note(format_args!("watcher of {} at {} {event}", WATCHED[self.number], self.me));
+        self.shared.record(format_args!("watcher of {} at {} {event}", WATCHED[self.number], self.me));
     }
 
     fn record_event(&mut self, event: &WatchEvent) {

@@ -153,7 +153,7 @@ impl SiteClient {
         };
         let purge = if is_by_tag { json!({"tag": format!("page-{page}")}) } else { json!({"url": format!("{HOST}/page/{page}")}) };
         let receipt = self.proxy.purge(&serde_json::from_value::<Purge>(purge).expect("a valid purge")).await;
-        self.shared.note(format_args!("purge {} page {page} edition {edition} settled {}", self.me, receipt.is_settled));
+        self.shared.record(format_args!("purge {} page {page} edition {edition} settled {}", self.me, receipt.is_settled));
         if receipt.is_settled {
             let mut site = lock(&self.shared.site);
             site.settled[page] = site.settled[page].max(edition);
@@ -221,7 +221,7 @@ impl SiteClient {
         let own = status.rsplit(", ").next().unwrap_or_default();
         // A body from a home daemon ends early when that daemon crashes.
         let content = String::from_utf8_lossy(&content.collect().await.ok()?.to_bytes()).into_owned();
-        self.shared.note(format_args!("get {} {path} {} {content} {own}", self.me, head.status.as_u16()));
+        self.shared.record(format_args!("get {} {path} {} {content} {own}", self.me, head.status.as_u16()));
         if head.status != StatusCode::OK {
             self.violate(ViolationKind::BadResponse, &format!("responds {} to {path}: {status}: {content}", head.status));
             return None;

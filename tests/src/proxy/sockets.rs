@@ -19,7 +19,7 @@ use super::protocols::Connector;
 use super::setup::{HOST, LOAD_BALANCER, Revision, SHOP_HOST, Setup, Topology};
 use super::workload::Workload;
 use crate::clients::request_queue::Attempt;
-use crate::process::{Authority, Daemon, SOON, Spec, ask, binary, free_address, now, until};
+use crate::process::{Authority, Daemon, SOON, Spec, binary, free_address, now, try_request, until};
 
 pub(super) fn run(workload: &Workload) -> History {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -99,7 +99,7 @@ impl Processes {
 
 /// Returns `null` if the call fails.
 fn call_admin(admin: SocketAddr, method: &str, path: &str, body: &str) -> Value {
-    match ask(admin, method, path, &[("content-type", "application/json".to_owned())], body.as_bytes(), SOON) {
+    match try_request(admin, method, path, &[("content-type", "application/json".to_owned())], body.as_bytes(), SOON) {
         Attempt::Answered(response) => serde_json::from_slice(&response.body).unwrap_or_default(),
         Attempt::NotListening | Attempt::Lost => Value::Null,
     }
@@ -146,7 +146,7 @@ impl Deployment for Processes {
 
     async fn post(&self, daemon: usize, path: String, body: String) {
         let address = self.daemons.borrow()[daemon].http;
-        let attempt = ask(address, "POST", &path, &[("content-type", "application/json".to_owned())], body.as_bytes(), SOON);
+        let attempt = try_request(address, "POST", &path, &[("content-type", "application/json".to_owned())], body.as_bytes(), SOON);
         assert!(matches!(attempt, Attempt::Answered(response) if response.status == 200), "POST {path}");
     }
 

@@ -108,7 +108,7 @@ impl Client<'_> {
 
     /// Records a reply, and returns it.
     fn end(&self, id: OpId, reply: Reply) -> Reply {
-        self.shared.note(format_args!("redis {} {} {}: {reply}", self.id.daemon, id.0, lock(&self.shared.redis).ops[id].command));
+        self.shared.record(format_args!("redis {} {} {}: {reply}", self.id.daemon, id.0, lock(&self.shared.redis).ops[id].command));
         let ops = &mut lock(&self.shared.redis).ops;
         ops.end(id, reply.clone());
         if matches!(&reply, Reply::Error(error) if !FAULT_ERRORS.iter().any(|prefix| error.starts_with(prefix))) {
@@ -225,7 +225,7 @@ impl Client<'_> {
         let command = template.replace('$', &keys[0]).replace('%', &keys[1]).replace('#', &self.rng.random_range(1..4).to_string());
         lock(&self.shared.redis).eventual.keys.entry(database).or_default().extend(keys);
         let reply = self.connection.send(database, &command).await;
-        self.shared.note(format_args!("redis {} in {database} {command}: {reply}", self.id.daemon));
+        self.shared.record(format_args!("redis {} in {database} {command}: {reply}", self.id.daemon));
     }
 
     async fn use_strong(&mut self) {

@@ -543,7 +543,7 @@ impl Run {
         let mut reports = lock(&self.shared.reports);
         reports[n] = crate::shared::Report { wrote: reports[n].wrote, ..Default::default() };
         lock(&self.shared.fatal)[n] = None;
-        lock(&self.shared.trace).note(self.sim.elapsed(), format_args!("crash {n}"));
+        lock(&self.shared.trace).record(self.sim.elapsed(), format_args!("crash {n}"));
     }
 
     /// Destroys a machine with its disk, including the acknowledged writes that it had not replicated.
@@ -558,14 +558,14 @@ impl Run {
         lock(&shared.history).lose_disk(n, clean);
         lock(&shared.typed).lose_disk(n, clean);
         lock(&shared.redis).lose_disk(n, clean);
-        lock(&shared.trace).note(self.sim.elapsed(), format_args!("loses its disk {n}"));
+        lock(&shared.trace).record(self.sim.elapsed(), format_args!("loses its disk {n}"));
     }
 
     fn start(&mut self, n: usize) {
         if self.down[n] {
             self.down[n] = false;
             self.sim.bounce(self.shared.shape.nodes[n].name.as_str());
-            lock(&self.shared.trace).note(self.sim.elapsed(), format_args!("start {n}"));
+            lock(&self.shared.trace).record(self.sim.elapsed(), format_args!("start {n}"));
         }
     }
 
@@ -573,7 +573,7 @@ impl Run {
     fn handle_fatal_errors(&mut self) -> Result<(), RunViolation> {
         for n in 0..self.down.len() {
             let Some(reason) = lock(&self.shared.fatal)[n].take() else { continue };
-            lock(&self.shared.trace).note(self.sim.elapsed(), format_args!("gives up {n}"));
+            lock(&self.shared.trace).record(self.sim.elapsed(), format_args!("gives up {n}"));
             let excused = {
                 let disks = &lock(&self.shared.disks)[n];
                 disks.failing || disks.full || disks.store.is_off()

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::clients::calls::ApiResponse;
 use crate::clients::request_queue::Attempt;
-use crate::process::{SOON, ask};
+use crate::process::{SOON, try_request};
 
 const TOKEN: &str = "the-token-of-upgrade-tests";
 
@@ -44,7 +44,7 @@ impl TokenRequest {
     #[must_use]
     pub fn send(&self, to: SocketAddr) -> Option<ApiResponse> {
         let (method, target) = self.line.split_once(' ').expect("a method and a target");
-        match ask(to, method, target, &self.headers, self.body.as_bytes(), SOON) {
+        match try_request(to, method, target, &self.headers, self.body.as_bytes(), SOON) {
             Attempt::Answered(response) => Some(response),
             Attempt::NotListening | Attempt::Lost => None,
         }

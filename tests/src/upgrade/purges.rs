@@ -8,7 +8,7 @@ use super::client::{TokenRequest, content};
 use super::fleet;
 use super::roll::RollPlan;
 use crate::clients::request_queue::Attempt;
-use crate::process::{Authority, Daemon, SOON, Spec, ask, free_address, until};
+use crate::process::{Authority, Daemon, SOON, Spec, free_address, try_request, until};
 
 /// In a sparse mesh, a region's third daemon is neither gateway nor relay.
 const REGIONS: [&str; 7] = ["us-east", "us-east", "us-east", "eu-west", "eu-west", "eu-west", "ap-northeast"];
@@ -103,7 +103,7 @@ impl ProxyCluster {
 
 /// Returns the body and `Cache-Status` of the site's only page.
 fn fetch(proxy: SocketAddr) -> (String, String) {
-    let Attempt::Answered(response) = ask(proxy, "GET", "http://shop.example/", &[], b"", SOON) else {
+    let Attempt::Answered(response) = try_request(proxy, "GET", "http://shop.example/", &[], b"", SOON) else {
         panic!("the proxy at {proxy} did not respond");
     };
     let status = response.headers.get("cache-status").and_then(|status| status.to_str().ok()).unwrap_or_default();

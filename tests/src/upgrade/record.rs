@@ -168,7 +168,7 @@ pub fn unpack(authority: &Authority, folder: &Path) -> Daemon {
 }
 
 /// Asserts that a daemon returns every key with the same content and `ETag` as the release did.
-pub fn compare_answers(daemon: &Daemon, folder: &Path) {
+pub fn compare_responses(daemon: &Daemon, folder: &Path) {
     let answers: BTreeMap<String, Value> = serde_json::from_slice(&read_packed(&folder.join(ANSWERS))).expect("JSON");
     assert!(!answers.is_empty());
     answers.iter().for_each(|(target, response)| assert_eq!(shown(daemon.http, target), *response, "{target}"));

@@ -128,10 +128,8 @@ impl RollingCluster<'_> {
         println!("{step}: {} requests so far, {} had to be retried", self.balancer.requests.load(Ordering::Relaxed), failures.len());
         for FailedAttempt { at, line, response } in failures {
             let is_old = self.daemons.iter().any(|daemon| daemon.http == at && daemon.binary.as_deref() == Some(self.plan.old));
-            // The releases fail a quorum read if the target of its read repair stops, whichever version that replica runs.
-            let is_known = is_old && line.starts_with("GET") && line.ends_with("consistency=quorum");
             println!("    {line}, at {}: {response:?}", if is_old { "the release" } else { "the current build" });
-            self.failed += usize::from(!has_crashed && !is_known);
+            self.failed += usize::from(!has_crashed);
         }
     }
 }

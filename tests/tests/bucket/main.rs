@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use tests::clients::request_queue::Attempt;
-use tests::process::{ask, free_address, until};
+use tests::process::{free_address, try_request, until};
 
 use crate::support::{command, ends, lone, read, samples, write_samples};
 
@@ -30,7 +30,7 @@ fn backups_to_a_bucket_can_be_restored() {
     minio.current_dir(&dir).args(["server", "disk", "--certs-dir", "certs", "--address", &address.to_string()]).stdout(Stdio::null());
     minio.envs([("MINIO_ROOT_USER", "tester"), ("MINIO_ROOT_PASSWORD", SECRET), ("MINIO_UPDATE", "off"), ("MINIO_BROWSER", "off")]);
     let _server = BucketServer(minio.spawn().expect("minio is installed"));
-    let health = || ask(address, "GET", "/minio/health/cluster", &[], b"", Duration::from_secs(2));
+    let health = || try_request(address, "GET", "/minio/health/cluster", &[], b"", Duration::from_secs(2));
     until("the server is ready", || matches!(health(), Attempt::Answered(answer) if answer.status == 200));
     let endpoint = format!("http://{address}");
     let run = |code, daemon, secret, words: &str| {

@@ -7,7 +7,7 @@ use isochrone_node::{Node, NodeParts};
 use isochrone_proxy::Proxy;
 use serde_json::Value;
 use tests::clients::request_queue::Attempt;
-use tests::process::{Authority, Daemon, SOON, Spec, ask, until};
+use tests::process::{Authority, Daemon, SOON, Spec, try_request, until};
 
 /// A catch-all site that responds with `status` itself, preceded by `others` sites that are slow to compile.
 fn sites(others: usize, more: &str, status: u16) -> String {
@@ -17,7 +17,7 @@ fn sites(others: usize, more: &str, status: u16) -> String {
 }
 
 fn apply(daemon: &Daemon, file: &str) -> (u16, Value) {
-    let Attempt::Answered(response) = ask(daemon.admin, "POST", "/v1/admin/apply", &[], file.as_bytes(), SOON) else {
+    let Attempt::Answered(response) = try_request(daemon.admin, "POST", "/v1/admin/apply", &[], file.as_bytes(), SOON) else {
         panic!("no response")
     };
     (response.status.as_u16(), serde_json::from_slice(&response.body).expect("JSON"))
@@ -36,7 +36,7 @@ fn proxy_status(daemon: &Daemon) -> u16 {
         .find_map(|word| word.split_once("127.0.0.1:")?.1.parse().ok())
         .map(|port: u16| ([127, 0, 0, 1], port).into())
         .expect("its address");
-    let Attempt::Answered(response) = ask(address, "GET", "/", &[], b"", SOON) else { panic!("no response") };
+    let Attempt::Answered(response) = try_request(address, "GET", "/", &[], b"", SOON) else { panic!("no response") };
     response.status.as_u16()
 }
 
@@ -67,8 +67,12 @@ fn apply_returns_when_all_reachable_proxies_have_the_change_and_names_the_others
     assert_eq!((status, proxy_status(&second)), (200, 410), "{applied}");
     assert!(matches!(warnings(&applied)[..], [line] if line.contains("in ap-south: it is unreachable")), "{applied}");
 
-    let (status, refused) = apply(&first, &sites(1024, "", 404));
-    assert_eq!(status, 409, "the absent daemon may be of a release that cannot read so many sites");
+    let (status, applied) = apply(&first, &sites(1024, "", 404));
+    assert_eq!(status, 200, "every release that may be a member reads so many sites: {applied}");
+
+    let new_setting = "[[namespace]]\nname = 'leased'\nmode = 'eventual'\nwrite_lease = false\n";
+    let (status, refused) = apply(&first, &(sites(0, "", 404) + new_setting));
+    assert_eq!(status, 409, "the absent daemon may be of the previous release");
     assert!(refused["detail"].as_str().expect("text").contains("in ap-south is unreachable"), "{refused}");
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use isochrone_test_origin::{Origin, Reply, TokenIssuer};
 use serde_json::{Value, json};
 use tests::clients::request_queue::Attempt;
-use tests::process::{Authority, Daemon, SOON, Spec, ask, free_address, regions, until};
+use tests::process::{Authority, Daemon, SOON, Spec, free_address, regions, try_request, until};
 
 /// Each event as `region action by actor: details`. `None` without a quorum.
 fn events(daemon: &Daemon, flags: &[&str]) -> Option<Vec<String>> {
@@ -75,7 +75,8 @@ fn jwts_get_their_rights_and_the_log_names_who_applied_purged_and_restored() {
     let site = "[[origin]]\nname = 'site'\nhosts = '*'\nupstreams = 'http://127.0.0.1:9'\npurge.clients = '127.0.0.1'\n";
     let send = |to, token: &str, request: &str, body: &str| {
         let (method, path) = request.split_once(' ').expect("a method and a path");
-        let Attempt::Answered(response) = ask(to, method, path, &[("authorization", format!("Bearer {token}"))], body.as_bytes(), SOON)
+        let Attempt::Answered(response) =
+            try_request(to, method, path, &[("authorization", format!("Bearer {token}"))], body.as_bytes(), SOON)
         else {
             panic!("no response")
         };

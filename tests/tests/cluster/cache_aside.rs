@@ -29,7 +29,7 @@ fn f1_a_fill_is_stored_unless_the_key_has_changed_since_its_miss() {
         assert!(miss.is_key_missing() && miss.text("cache-control") == Some("no-store"), "{miss:?}");
         let token = miss.text("isochrone-fill").expect("a token");
         s.delete(0, "cache/k").await;
-        assert_refused(&s.ask(0, Method::PUT, "/v1/kv/cache/k", &[("isochrone-fill", token)], "old").await, 412, "fill-lost");
+        assert_refused(&s.request(0, Method::PUT, "/v1/kv/cache/k", &[("isochrone-fill", token)], "old").await, 412, "fill-lost");
 
         pause(1_000).await;
         let token = s.fill_token(0, "cache/k").await;
@@ -92,7 +92,7 @@ fn a_wrong_request_is_refused_with_its_cause() {
         for (header, value, cause) in
             [("isochrone-fill", "nonsense", "invalid fill token"), ("cache-tag", &too_many[..257].join(","), "256")]
         {
-            assert_refused(&s.ask(0, Method::PUT, "/v1/kv/cache/k", &[(header, value)], "value").await, 400, cause);
+            assert_refused(&s.request(0, Method::PUT, "/v1/kv/cache/k", &[(header, value)], "value").await, 400, cause);
         }
         assert_eq!(s.put_with(0, "cache/k", &[("cache-tag", &too_many[..256].join(","))], "value").await, 204);
         for (target, status, cause) in [
@@ -104,7 +104,7 @@ fn a_wrong_request_is_refused_with_its_cause() {
             ("data?tag=a", 409, "evictable"),
             ("unknown?tag=a", 404, "unknown"),
         ] {
-            assert_refused(&s.ask(0, Method::POST, &format!("/v1/invalidate/{target}"), &[], "").await, status, cause);
+            assert_refused(&s.request(0, Method::POST, &format!("/v1/invalidate/{target}"), &[], "").await, status, cause);
         }
         assert_eq!(s.value(0, "cache/k").await, "value");
     });

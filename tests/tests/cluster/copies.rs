@@ -50,7 +50,7 @@ impl Observations {
         if due.is_some() && !shown.as_ref().is_some_and(later) {
             let shown = shown.map(|value| value.slice(..value.len().min(8)));
             drop(written);
-            self.log.note(ViolationKind::AgeUnderstated, &format!("{name} shows {shown:?}, said to be {age_ms} ms old at most"));
+            self.log.record(ViolationKind::AgeUnderstated, &format!("{name} shows {shown:?}, said to be {age_ms} ms old at most"));
         }
     }
 }
@@ -83,7 +83,7 @@ impl Client<'_> {
             }
             sleep(Duration::from_millis(50)).await;
         }
-        self.observed.log.note(ViolationKind::Unexpected, &format!("{key} is never served from a copy"));
+        self.observed.log.record(ViolationKind::Unexpected, &format!("{key} is never served from a copy"));
     }
 
     async fn write(&self, ns: &str, key: &str, value: Bytes) {
@@ -101,7 +101,7 @@ impl Client<'_> {
         };
         match self.node.write(command).await {
             Ok(_) => lock(&self.observed.written).push((key.to_owned(), value, elapsed())),
-            Err(refusal) => self.observed.log.note(ViolationKind::Unexpected, &format!("a write was refused: {refusal}")),
+            Err(refusal) => self.observed.log.record(ViolationKind::Unexpected, &format!("a write was refused: {refusal}")),
         }
     }
 

@@ -42,7 +42,7 @@ fn start(authority: &Authority, addresses: [SocketAddr; 3], disk_mib: Option<u32
 /// Waits until a daemon accepts a strong write.
 fn await_strong_write(clients: &ProcessClients, daemon: usize, when: &str) {
     until(&format!("{} accepts strong writes {when}", REGIONS[daemon]), || {
-        let result = clients.ask(daemon, &format!("own{daemon}"), StrongOp::Put(Demand::Anything));
+        let result = clients.request(daemon, &format!("own{daemon}"), StrongOp::Put(Demand::Anything));
         matches!(result, StrongResult::Stored(_))
     });
 }
@@ -113,7 +113,7 @@ fn strong_keys_are_linearizable_while_processes_disks_and_links_fail() {
     });
     let keys = lock(&clients.history).keys();
     for (daemon, key) in (0..3).flat_map(|daemon| keys.iter().map(move |key| (daemon, key))) {
-        until("every key is read", || matches!(clients.ask(daemon, key, StrongOp::Read), StrongResult::Read(..)));
+        until("every key is read", || matches!(clients.request(daemon, key, StrongOp::Read), StrongResult::Read(..)));
     }
     let history = lock(&clients.history);
     assert_eq!(history.check(), Vec::<String>::new());

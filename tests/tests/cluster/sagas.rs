@@ -82,15 +82,15 @@ fn begin(node: &Node, observed: &Arc<Observations>) {
             let command = SagaBegin { steps: steps(number), idempotency_key: None, fingerprint: 0, deadline: Instant::now() + TIMEOUT };
             match node.begin_saga(command).await {
                 Ok(response) => lock(&observed.begun).push((number, response.saga.expect("it was begun").id)),
-                Err(refusal) => observed.log.note(ViolationKind::Unexpected, &format!("saga {number}: {refusal}")),
+                Err(refusal) => observed.log.record(ViolationKind::Unexpected, &format!("saga {number}: {refusal}")),
             }
         });
     }
 }
 
 async fn saga(node: &Node, id: SagaId) -> Option<SagaView> {
-    let ask = SagaLookup { id, by: "a test".into(), deadline: Instant::now() + TIMEOUT };
-    node.read_saga(ask).await.ok()?.saga
+    let lookup = SagaLookup { id, by: "a test".into(), deadline: Instant::now() + TIMEOUT };
+    node.read_saga(lookup).await.ok()?.saga
 }
 
 async fn is_there(node: &Node, ns: &str, text: String) -> Option<bool> {
@@ -118,7 +118,7 @@ async fn witness(node: Node, observed: Arc<Observations>) {
             match saga(&node, id).await {
                 Some(view) if view.at.is_none() => break view,
                 _ if elapsed() > SETTLED + TAKEN_OVER => {
-                    return observed.log.note(ViolationKind::Unexpected, &format!("saga {number} has not ended"));
+                    return observed.log.record(ViolationKind::Unexpected, &format!("saga {number} has not ended"));
                 }
                 _ => sleep(Duration::from_millis(200)).await,
             }

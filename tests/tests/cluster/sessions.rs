@@ -13,7 +13,7 @@ const FAR: usize = 1;
 /// Sends a request with the session's token, and replaces the token with the one in the response.
 async fn within(s: &Scenario, session: &mut String, daemon: usize, method: Method, path: &str, body: &str) -> (u16, String) {
     let headers = [("content-type", "application/json"), ("isochrone-session", session.as_str())];
-    let response = s.ask(daemon, method, path, if session.is_empty() { &headers[..1] } else { &headers }, body).await;
+    let response = s.request(daemon, method, path, if session.is_empty() { &headers[..1] } else { &headers }, body).await;
     response.text("isochrone-session").unwrap_or_default().clone_into(session);
     (response.status.as_u16(), String::from_utf8_lossy(&response.body).trim_end().to_owned())
 }
@@ -34,7 +34,7 @@ fn e9_a_session_sees_at_other_daemons_what_a_listing_or_an_update_returned() {
         // A listing that omits a key counts as a read of its deletion.
         s.put(NEAR, "data/old", "x").await;
         pause(1_000).await;
-        s.ask(NEAR, Method::DELETE, "/v1/kv/data/old", &[], "").await;
+        s.request(NEAR, Method::DELETE, "/v1/kv/data/old", &[], "").await;
         session.clear();
         assert_eq!(within(&s, &mut session, NEAR, Method::GET, "/v1/kv/data?prefix=old", "").await, (200, String::new()));
         assert_eq!(s.value(FAR, "data/old").await, "x", "without the session");

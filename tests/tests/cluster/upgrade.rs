@@ -38,7 +38,7 @@ fn the_data_directory_of_a_crashed_release_opens_without_loss() {
     for release in releases() {
         let mut daemon = record::unpack(&Authority::new(), &release);
         fleet::run(&mut daemon, &binary());
-        record::compare_answers(&daemon, &release);
+        record::compare_responses(&daemon, &release);
     }
 }
 
@@ -123,7 +123,7 @@ fn the_data_of_every_release_is_served_at_the_format_of_0_5_0_until_the_finish()
         fleet::run(&mut daemon, &binary());
         assert_eq!(daemon.metric("isochrone_node_cluster_format"), 7.0, "{}", release.display());
         restart(&mut daemon);
-        record::compare_answers(&daemon, &release);
+        record::compare_responses(&daemon, &release);
     }
 }
 

@@ -95,13 +95,13 @@ impl Client {
     async fn write(&self, ns: &str, key: &str, value: &str, ttl: Option<Duration>) {
         let value = Bytes::copy_from_slice(value.as_bytes());
         let op = WriteOp::Put { value: value.clone(), content_type: None, ttl };
-        match self.ask(ns, key, op).await {
+        match self.request(ns, key, op).await {
             Ok(version) => lock(&self.observed.written).push((key.to_owned(), value, version, elapsed())),
-            Err(refusal) => self.observed.log.note(ViolationKind::Unexpected, &format!("a write was refused: {refusal}")),
+            Err(refusal) => self.observed.log.record(ViolationKind::Unexpected, &format!("a write was refused: {refusal}")),
         }
     }
 
-    async fn ask(&self, ns: &str, key: &str, op: WriteOp) -> Result<Version, String> {
+    async fn request(&self, ns: &str, key: &str, op: WriteOp) -> Result<Version, String> {
         let command = WriteCommand {
             ns: namespace(ns),
             key: Key::new(key.to_owned()).expect("a key"),
@@ -121,7 +121,7 @@ impl Client {
         self.node
             .watch(command)
             .await
-            .map_err(|refusal| self.observed.log.note(ViolationKind::Unexpected, &format!("a watch was refused: {refusal}")))
+            .map_err(|refusal| self.observed.log.record(ViolationKind::Unexpected, &format!("a watch was refused: {refusal}")))
             .ok()
     }
 
@@ -411,7 +411,7 @@ fn forgotten_meanwhile(ns: &'static str, regions: usize) -> Vec<RunViolation> {
                 }
                 after_settling(3_000).await;
                 for n in 0..6 {
-                    let deleted = client.ask(ns, &format!("deleted-{n}"), WriteOp::Delete).await;
+                    let deleted = client.request(ns, &format!("deleted-{n}"), WriteOp::Delete).await;
                     client.observed.log.expect(deleted.is_ok(), &format!("{deleted:?}"));
                 }
             }

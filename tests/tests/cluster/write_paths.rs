@@ -42,7 +42,11 @@ async fn keys(s: &Scenario, are_far: bool) -> Vec<String> {
 
 /// Puts a value and returns its `Isochrone-Path` header.
 async fn write_path(s: &Scenario, daemon: usize, key: &str) -> String {
-    s.ask(daemon, Method::PUT, &format!("/v1/kv/strong/{key}"), &[], "v").await.text("isochrone-path").expect("it is written").to_owned()
+    s.request(daemon, Method::PUT, &format!("/v1/kv/strong/{key}"), &[], "v")
+        .await
+        .text("isochrone-path")
+        .expect("it is written")
+        .to_owned()
 }
 
 /// The first write is cheaper through the owner. That voids the region's earlier promises, and it has no acceptor that could tell it so.

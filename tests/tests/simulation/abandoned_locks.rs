@@ -16,7 +16,7 @@ const LOCKS: usize = 300;
 const TTL_MS: u64 = 60_000;
 
 async fn post(s: &Scenario, daemon: usize, path: &str, body: &Value) {
-    let response = s.ask(daemon, Method::POST, path, &[], &body.to_string()).await;
+    let response = s.request(daemon, Method::POST, path, &[], &body.to_string()).await;
     assert!(response.status.is_success(), "{path}: {}", response.status);
 }
 

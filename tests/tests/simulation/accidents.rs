@@ -42,7 +42,7 @@ fn a_quorum_read_succeeds_although_the_target_of_its_read_repair_crashes() {
             pause(60).await;
             s.kill(1);
         };
-        let (read, ()) = tokio::join!(s.ask(0, Method::GET, "/v1/kv/data/k", &[("isochrone-consistency", "quorum")], ""), dies);
+        let (read, ()) = tokio::join!(s.request(0, Method::GET, "/v1/kv/data/k", &[("isochrone-consistency", "quorum")], ""), dies);
         assert_eq!((read.status.as_u16(), &read.body[..]), (200, &b"v"[..]));
     });
 }
@@ -86,7 +86,7 @@ fn e13_a_put_retried_across_a_partition_undoes_no_later_write_at_any_daemon() {
                 for (daemon, method, fields, value) in
                     [(0, Method::PUT, &named[..], "first"), (n % 3, between, &[], "later"), (2, Method::PUT, &named, "first")]
                 {
-                    assert_eq!(s.ask(daemon, method, &path, fields, value).await.status, 204);
+                    assert_eq!(s.request(daemon, method, &path, fields, value).await.status, 204);
                     pause(200).await;
                 }
             }
@@ -112,7 +112,7 @@ fn e12_writes_and_merged_states_that_are_longer_than_a_frame_reach_a_new_replica
         s.settle(2).await;
         for (daemon, letter) in [(0, "a"), (1, "b")] {
             let body = format!(r#"{{"text": "{}"}}"#, letter.repeat(300_000));
-            assert!(s.ask(daemon, Method::PUT, "/v1/registers/data/page", &[], &body).await.status.is_success());
+            assert!(s.request(daemon, Method::PUT, "/v1/registers/data/page", &[], &body).await.status.is_success());
         }
         pause(4_000).await;
         s.cut(2, false);
@@ -120,7 +120,7 @@ fn e12_writes_and_merged_states_that_are_longer_than_a_frame_reach_a_new_replica
         pause(3_000).await;
         s.settle(3).await;
         s.cut(2, true);
-        s.ask(2, Method::GET, "/v1/registers/data/page", &[], "").await.body.len()
+        s.request(2, Method::GET, "/v1/registers/data/page", &[], "").await.body.len()
     });
     assert!(bytes > 600_000, "{bytes}");
 }

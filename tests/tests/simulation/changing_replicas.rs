@@ -35,7 +35,7 @@ fn resurrected_by(event: impl AsyncFn(&Scenario) + Copy + 'static) -> [bool; 2] 
             s.settle_with_slots().await;
             let keys = Vec::from_iter((0..20).map(|key| format!("page{key}")));
             for key in &keys {
-                s.ask(3, Method::PUT, &format!("/v1/kv/cache/{key}"), &[], "old").await;
+                s.request(3, Method::PUT, &format!("/v1/kv/cache/{key}"), &[], "old").await;
             }
             pause(1_000).await;
             assert_eq!(send(&s, 1, CACHE, &format!("DEL {}", keys.join(" "))).await, "20");
@@ -160,7 +160,7 @@ fn c9_a_new_replica_whose_streams_lag_keeps_the_hot_keys_that_it_fetches() {
             lock(&s.world.disks)[3].store.slow_syncs(Duration::from_millis(500));
             let write = async |daemon: usize| {
                 for key in 0..600 {
-                    s.ask(daemon, Method::PUT, &format!("/v1/kv/data/key{key}"), &[], "1").await;
+                    s.request(daemon, Method::PUT, &format!("/v1/kv/data/key{key}"), &[], "1").await;
                     pause(10).await;
                 }
             };

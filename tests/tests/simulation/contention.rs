@@ -21,7 +21,7 @@ const ACCOUNTS: usize = 6;
 const FLOOR_MS: [u128; 3] = [80, 80, 170];
 
 async fn transact(s: &Scenario, daemon: usize, body: &Value) -> Option<Value> {
-    let response = s.ask(daemon, Method::POST, "/v1/txn", &[], &body.to_string()).await;
+    let response = s.request(daemon, Method::POST, "/v1/txn", &[], &body.to_string()).await;
     serde_json::from_slice(&response.body).ok().filter(|_| response.status.is_success())
 }
 
@@ -136,7 +136,7 @@ fn l3_a_wait_ends_on_time_and_the_lock_of_a_lost_daemon_is_free_after_its_ttl() 
     play(&scripted(None), async |s| {
         let take = async |daemon, wait_ms: u64| {
             let (began, body) = (elapsed(), json!({"owner": "o", "ttl_ms": 10_000, "wait_ms": wait_ms}).to_string());
-            (s.ask(daemon, Method::POST, "/v1/locks/door", &[], &body).await.status.as_u16(), (elapsed() - began).as_millis())
+            (s.request(daemon, Method::POST, "/v1/locks/door", &[], &body).await.status.as_u16(), (elapsed() - began).as_millis())
         };
         s.settle(3).await;
         pause(5_000).await;

@@ -442,7 +442,7 @@ fn c10_a_write_that_a_crash_leaves_at_one_replica_reaches_the_others_without_ant
             for remote in [1, 2, 4, 5] {
                 lock(&s.world.net).cut(0, remote, true);
             }
-            join_all((0..30).map(async |key| s.ask(0, writes[key % 3].0.clone(), &path(key), &[], writes[key % 3].2).await)).await;
+            join_all((0..30).map(async |key| s.request(0, writes[key % 3].0.clone(), &path(key), &[], writes[key % 3].2).await)).await;
             pause(10).await;
             s.power_off(0).await;
             s.cut(0, false);

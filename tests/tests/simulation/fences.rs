@@ -8,7 +8,7 @@ use tests::scenario::{Scenario, pause, play};
 use crate::scripted;
 
 async fn acquire(s: &Scenario) -> Value {
-    let response = s.ask(1, Method::POST, "/v1/locks/job", &[], r#"{"owner": "job", "ttl_ms": 60000, "wait_ms": 20000}"#).await;
+    let response = s.request(1, Method::POST, "/v1/locks/job", &[], r#"{"owner": "job", "ttl_ms": 60000, "wait_ms": 20000}"#).await;
     serde_json::from_slice(&response.body).expect("JSON")
 }
 
@@ -19,8 +19,8 @@ async fn write(s: &Scenario, daemon: usize, lock: &Value) -> [u16; 2] {
     let headers = [("isochrone-fence", fence.as_str()), ("idempotency-key", key.as_str())];
     let puts =
         r#"{"then": [{"put": {"ns": "strong", "key": "key1", "text": "1"}}, {"put": {"ns": "strong", "key": "key2", "text": "1"}}]}"#;
-    let transaction = s.ask(daemon, Method::POST, "/v1/txn", &headers, puts).await;
-    let put = s.ask(daemon, Method::PUT, "/v1/kv/strong/key0", &headers, "1").await;
+    let transaction = s.request(daemon, Method::POST, "/v1/txn", &headers, puts).await;
+    let put = s.request(daemon, Method::PUT, "/v1/kv/strong/key0", &headers, "1").await;
     [put, transaction].map(|response| response.status.as_u16())
 }
 
@@ -33,7 +33,7 @@ fn l5_a_holder_can_write_keys_that_were_erased_while_it_held_the_lock_and_its_su
             for _ in 0..20 {
                 s.put(0, &format!("strong/key{key}"), "value").await;
             }
-            s.ask(0, Method::DELETE, &format!("/v1/kv/strong/key{key}"), &[], "").await
+            s.request(0, Method::DELETE, &format!("/v1/kv/strong/key{key}"), &[], "").await
         };
         join_all((0..3).map(&churn)).await;
         pause(45_000).await;

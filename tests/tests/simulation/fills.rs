@@ -231,7 +231,7 @@ fn f1_the_next_client_takes_over_when_a_token_expires_is_released_or_has_lost() 
 
             let release = async {
                 pause(300).await;
-                s.ask(0, Method::DELETE, &format!("/v1/kv/{key}"), &[("isochrone-fill", &second)], "").await
+                s.request(0, Method::DELETE, &format!("/v1/kv/{key}"), &[("isochrone-fill", &second)], "").await
             };
             let ((third, waited_ms), _) = join(next_token(0, &key), release).await;
             assert!((300..400).contains(&waited_ms), "{waited_ms}");
@@ -420,7 +420,7 @@ fn a_batch_fetches_its_remote_keys_in_one_round_trip() {
         pause(2_000).await;
         let (_, one) = timed(s.get(4, &format!("data/{}", keys[500]))).await;
         let lines = String::from_iter(keys[..500].iter().map(|key| format!("{}\n", json!({"op": "get", "ns": "data", "key": key}))));
-        let (response, all) = timed(s.ask(4, Method::POST, "/v1/batch", &[("content-type", "application/x-ndjson")], &lines)).await;
+        let (response, all) = timed(s.request(4, Method::POST, "/v1/batch", &[("content-type", "application/x-ndjson")], &lines)).await;
         assert_eq!(String::from_utf8_lossy(&response.body).matches("\"status\":200").count(), 500);
         assert!(all < 2 * one, "{all:?}, and {one:?} for one key");
     });

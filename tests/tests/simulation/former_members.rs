@@ -11,7 +11,7 @@ use crate::scripted;
 
 /// Reads `data/k` in a session. Returns the value or the status, and the new token.
 async fn read(s: &Scenario, daemon: usize, token: &str) -> (String, String) {
-    let response = s.ask(daemon, Method::GET, "/v1/kv/data/k", &[("isochrone-session", token)], "").await;
+    let response = s.request(daemon, Method::GET, "/v1/kv/data/k", &[("isochrone-session", token)], "").await;
     let text = if response.status == 200 { String::from_utf8_lossy(&response.body).into_owned() } else { response.status.as_str().into() };
     (text, response.text("isochrone-session").unwrap_or_default().to_owned())
 }
@@ -23,10 +23,10 @@ fn e9_a_daemon_that_was_removed_in_a_partition_refuses_sessions_that_have_been_e
             s.settle(3).await;
             pause(5_000).await;
             s.settle(3).await;
-            let local = s.ask(2, Method::PUT, "/v1/kv/data/k", &[], "old").await;
+            let local = s.request(2, Method::PUT, "/v1/kv/data/k", &[], "old").await;
             pause(3_000).await;
             s.cut(2, true);
-            let written = s.ask(0, Method::PUT, "/v1/kv/data/k", &[], "new").await;
+            let written = s.request(0, Method::PUT, "/v1/kv/data/k", &[], "new").await;
             pause(6_000).await;
             let node = s.world.shape.nodes[2].node;
             s.at(0, async move |daemon, _| daemon.remove_member(node, false).await).await.expect("it is removed");
@@ -54,7 +54,7 @@ fn m13_a_daemon_that_has_left_serves_nothing_and_stops_at_once() {
         pause(1_500).await;
         assert_eq!(s.world.order(2), HostCommand::Stop);
         for path in ["/v1/kv/data/k", "/v1/kv/data", "/v1/counters/data/n", "/v1/kv/strong/k?consistency=local"] {
-            assert_eq!(s.ask(2, Method::GET, path, &[], "").await.status, 503, "{path}");
+            assert_eq!(s.request(2, Method::GET, path, &[], "").await.status, 503, "{path}");
         }
     });
 }

@@ -182,7 +182,7 @@ pub(crate) async fn fill(s: &Scenario, daemon: usize, database: u32, keys: std::
 }
 
 pub(crate) async fn http(s: &Scenario, daemon: usize, path: &str, body: &str) -> String {
-    let response = s.ask(daemon, if body.is_empty() { Method::GET } else { Method::POST }, path, &[], body).await;
+    let response = s.request(daemon, if body.is_empty() { Method::GET } else { Method::POST }, path, &[], body).await;
     if response.status.is_success() { String::from_utf8_lossy(&response.body).into_owned() } else { response.status.as_u16().to_string() }
 }
 

@@ -28,7 +28,7 @@ async fn sightings(s: &Scenario) -> usize {
         for (daemon, ns) in (0..4).flat_map(|daemon| [(daemon, "data"), (daemon, "cache")]) {
             let read = async |key| s.value(daemon, &format!("{ns}/{key}")).await;
             count += futures_util::future::join_all((0..KEYS).map(read)).await.iter().filter(|value| *value != "404").count();
-            count += usize::from(!s.ask(daemon, Method::GET, &format!("/v1/kv/{ns}"), &[], "").await.body.is_empty());
+            count += usize::from(!s.request(daemon, Method::GET, &format!("/v1/kv/{ns}"), &[], "").await.body.is_empty());
         }
         pause(500).await;
     }
@@ -52,7 +52,7 @@ fn e7_deleted_and_expired_keys_stay_gone_at_a_daemon_that_accepted_them_and_is_n
             pause(300).await;
             for (key, name) in names() {
                 let (method, query) = if key % 3 == 0 { (Method::PUT, "?ttl=1s") } else { (Method::DELETE, "") };
-                assert_eq!(s.ask((key + 1) % 4, method, &format!("/v1/kv/{name}{query}"), &[], "").await.status, 204);
+                assert_eq!(s.request((key + 1) % 4, method, &format!("/v1/kv/{name}{query}"), &[], "").await.status, 204);
             }
             pause(2_000).await;
             sightings(&s).await

@@ -167,8 +167,8 @@ fn e4_a_clock_an_hour_ahead_for_some_seconds_causes_no_violation() {
     assert_eq!(run_alone(plan).violations, []);
 }
 
-fn ask(millis: u64, daemon: usize, quorum: bool, ask: ScriptOp) -> ScriptedRequest {
-    ScriptedRequest { at: Duration::from_millis(millis), daemon, ns: "data", key: "k", quorum, ask }
+fn scripted(millis: u64, daemon: usize, quorum: bool, op: ScriptOp) -> ScriptedRequest {
+    ScriptedRequest { at: Duration::from_millis(millis), daemon, ns: "data", key: "k", quorum, op }
 }
 
 fn update(add: &[&str], remove: &[&str]) -> ScriptOp {
@@ -212,9 +212,9 @@ fn e7_a_read_repair_that_arrives_after_the_tombstone_was_collected_is_caught() {
             assert!(s.put(2, "data/k", &"v".repeat(700)).await < 300);
             pause(250).await;
             lock(&s.world.net).limit(0, 1, 600);
-            assert_eq!(s.ask(0, http::Method::GET, "/v1/kv/data/k", &[("isochrone-consistency", "quorum")], "").await.status, 200);
+            assert_eq!(s.request(0, http::Method::GET, "/v1/kv/data/k", &[("isochrone-consistency", "quorum")], "").await.status, 200);
             lock(&s.world.net).cut(2, 1, false);
-            assert!(s.ask(2, http::Method::DELETE, "/v1/kv/data/k", &[], "").await.status.is_success());
+            assert!(s.request(2, http::Method::DELETE, "/v1/kv/data/k", &[], "").await.status.is_success());
             for records in [1, 0] {
                 while s.at(1, async |node, _| node.store().stats().keys).await != records {
                     pause(20).await;
@@ -233,7 +233,7 @@ fn e7_a_read_repair_that_arrives_after_the_tombstone_was_collected_is_caught() {
 fn e1_counting_a_retry_in_another_region_twice_is_caught() {
     let faults = [at(500, 3_000, Fault::CutRegion { of: 2 })];
     let add = || ScriptOp::Change(CrdtOp::Add(5), Some("one"));
-    let lines = [ask(1_000, 0, false, add()), ask(1_500, 2, false, add())];
+    let lines = [scripted(1_000, 0, false, add()), scripted(1_500, 2, false, add())];
     assert_eq!(first_violation(Mutation::CountRepeats, &faults, &lines, without_repair), Some(ViolationKind::TypedState));
 }
 
@@ -241,7 +241,7 @@ fn e1_counting_a_retry_in_another_region_twice_is_caught() {
 #[test]
 fn e2_a_remove_that_comes_before_its_add_and_is_not_followed_up_is_caught() {
     let faults = [at(500, 4_000, Fault::CutOneWay { from: 2, to: 1 })];
-    let lines = [ask(1_000, 2, false, update(&["a", "b"], &[])), ask(2_000, 0, false, update(&["c"], &["a"]))];
+    let lines = [scripted(1_000, 2, false, update(&["a", "b"], &[])), scripted(2_000, 0, false, update(&["c"], &["a"]))];
     assert_eq!(first_violation(Mutation::IgnoreGaps, &faults, &lines, without_repair), Some(ViolationKind::Divergence));
 }
 
@@ -255,7 +255,7 @@ fn e3_reusing_dots_that_peers_may_have_seen_is_caught() {
         at(2_030, 400, Fault::Crash { node: 0, after_writes: 0 }),
         at(2_030, 5_000, Fault::CutOneWay { from: 1, to: 0 }),
     ];
-    let add = |millis, member| ScriptedRequest { ns: "cache", ..ask(millis, 0, false, update(&[member], &[])) };
+    let add = |millis, member| ScriptedRequest { ns: "cache", ..scripted(millis, 0, false, update(&[member], &[])) };
     let lines = [add(100, "synced"), add(2_000, "lost"), add(6_000, "kept")];
     assert_eq!(first_violation(Mutation::ReuseLife, &faults, &lines, without_repair), Some(ViolationKind::Divergence));
 }

@@ -62,7 +62,7 @@ fn n1_a_removed_namespace_starts_empty_when_it_is_declared_again() {
     for mode in ["eventual", "strong"] {
         play(&plan(), async move |s| {
             start_with(&s, mode, 2).await;
-            let counted = s.ask(2, Method::POST, "/v1/counters/orders/n", &[], "{\"add\": 5}").await;
+            let counted = s.request(2, Method::POST, "/v1/counters/orders/n", &[], "{\"add\": 5}").await;
             assert_eq!(counted.status.is_success(), mode == "eventual");
             assert!(apply(&s, 0, "").await.is_err_and(|refusal| refusal.contains("removed_namespaces = [\"orders\"]")));
 
@@ -70,8 +70,8 @@ fn n1_a_removed_namespace_starts_empty_when_it_is_declared_again() {
             assert_eq!((s.put(0, "orders/0", "late").await, served(&s, 0..4).await), (404, vec!["404".to_owned()]));
             apply_once_erased(&s, &declared(mode, 2)).await;
             assert_eq!(served(&s, 0..4).await, ["404"], "{mode}");
-            assert!(!s.ask(2, Method::GET, "/v1/counters/orders/n", &[], "").await.status.is_success());
-            assert_eq!(s.ask(1, Method::GET, "/v1/kv/orders", &[], "").await.body, "");
+            assert!(!s.request(2, Method::GET, "/v1/counters/orders/n", &[], "").await.status.is_success());
+            assert_eq!(s.request(1, Method::GET, "/v1/kv/orders", &[], "").await.body, "");
 
             // A second removal waits for requests in flight again, even though the namespace is empty.
             apply(&s, 0, REMOVED).await.expect("removed again");
@@ -88,17 +88,8 @@ fn n3_a_name_stays_listed_until_a_partitioned_daemon_has_erased_it_and_its_log_h
     play(&plan(), async |s| {
         start_with(&s, "eventual", 3).await;
         s.cut(3, true);
-        assert!(apply(&s, 0, REMOVED).await.is_err_and(|refusal| refusal.contains("is unreachable")));
-        s.cut(3, false);
-        pause(10_000).await;
-
-        // The partition begins between the check of the members and the council's decision.
-        let partition = async {
-            pause(100).await;
-            s.cut(3, true);
-        };
-        tokio::join!(apply(&s, 0, REMOVED), partition).0.expect("removed");
-        assert_eq!(s.ask(3, Method::POST, "/v1/sets/orders/s", &[], "{\"add\": [\"a\"]}").await.status, 200);
+        apply(&s, 0, REMOVED).await.expect("removed");
+        assert_eq!(s.request(3, Method::POST, "/v1/sets/orders/s", &[], "{\"add\": [\"a\"]}").await.status, 200);
         put_all(&s, 3, "late").await;
         assert_eq!(s.put(3, "data/behind", "v").await, 204);
         pause(25_000).await;

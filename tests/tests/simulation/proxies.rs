@@ -59,7 +59,7 @@ fn i8_a_daemon_that_starts_without_a_replica_in_reach_has_the_deny_lists_that_it
         for list in 0..LISTS {
             let json = [("content-type", "application/json")];
             assert_eq!(
-                s.ask(0, http::Method::POST, &format!("/v1/sets/data/{list}"), &json, r#"{"add": ["192.0.2.1"]}"#).await.status,
+                s.request(0, http::Method::POST, &format!("/v1/sets/data/{list}"), &json, r#"{"add": ["192.0.2.1"]}"#).await.status,
                 200
             );
         }

@@ -240,7 +240,7 @@ fn q24_redis_reads_are_local_and_see_transactions_and_expiry() {
         while redis(&s, HOLDER, "EXISTS a").await.0 != "0" {
             pause(10).await;
         }
-        assert_eq!(s.ask(0, Method::GET, "/v1/kv/flags/a", &[], "").await.status, 404);
+        assert_eq!(s.request(0, Method::GET, "/v1/kv/flags/a", &[], "").await.status, 404);
     });
 }
 

@@ -285,7 +285,7 @@ fn r3_repeated_reads_stay_in_a_region_whose_other_daemon_is_down() {
                 for key in &keys {
                     let (value, took) = timed(send(&s, 0, CACHE, &format!("GET {key}"))).await;
                     assert_eq!(value, if *key == keys[0] { "before" } else { "during" });
-                    let (response, http_took) = timed(s.ask(0, Method::GET, &format!("/v1/kv/cache/{key}"), &[], "")).await;
+                    let (response, http_took) = timed(s.request(0, Method::GET, &format!("/v1/kv/cache/{key}"), &[], "")).await;
                     assert!(response.status.is_success());
                     assert!(round < 2 || took.max(http_took) < LOCAL, "{key}: {took:?} and {http_took:?}");
                 }

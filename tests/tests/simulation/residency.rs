@@ -82,7 +82,7 @@ fn p10_no_daemon_outside_has_a_value_on_its_disks_or_in_its_caches() {
             pause(15_000).await;
             let mut cached = 0;
             for (ns, _) in NAMESPACES {
-                let response = s.ask(0, Method::GET, &format!("/v1/kv/{ns}/key0"), &[("isochrone-consistency", "local")], "").await;
+                let response = s.request(0, Method::GET, &format!("/v1/kv/{ns}/key0"), &[("isochrone-consistency", "local")], "").await;
                 cached += usize::from(response.status != 503);
             }
             (disks_with_marker(&s), cached)

@@ -48,14 +48,14 @@ async fn has_connection(s: &Scenario, from: usize, to: usize) -> bool {
 
 /// Writes a key at one daemon, and returns the session's token.
 async fn write(s: &Scenario, daemon: usize, key: &str, value: &str) -> String {
-    let response = s.ask(daemon, Method::PUT, &format!("/v1/kv/{key}"), &[], value).await;
+    let response = s.request(daemon, Method::PUT, &format!("/v1/kv/{key}"), &[], value).await;
     assert!(response.status.is_success(), "{key}: {}", String::from_utf8_lossy(&response.body));
     response.text("isochrone-session").expect("a token").to_owned()
 }
 
 /// Reads a key in a session. Returns the value, or the status.
 async fn read(s: &Scenario, daemon: usize, key: &str, token: &str) -> String {
-    let response = s.ask(daemon, Method::GET, &format!("/v1/kv/{key}"), &[("isochrone-session", token)], "").await;
+    let response = s.request(daemon, Method::GET, &format!("/v1/kv/{key}"), &[("isochrone-session", token)], "").await;
     if response.status.is_success() { String::from_utf8_lossy(&response.body).into_owned() } else { response.status.as_u16().to_string() }
 }
 
@@ -133,7 +133,7 @@ fn e4_in_a_sparse_mesh_a_jump_of_one_regions_clocks_is_ignored_and_one_of_all_is
         pause(6_000).await;
         let [leaf, other, _] = leaves(&s);
         let time_of_write = async |key: &str| {
-            let response = s.ask(leaf, Method::PUT, &format!("/v1/kv/data/{key}"), &[], "v").await;
+            let response = s.request(leaf, Method::PUT, &format!("/v1/kv/data/{key}"), &[], "v").await;
             response.version().expect("the write is accepted").hlc.wall().millis()
         };
         let before = time_of_write("before").await;

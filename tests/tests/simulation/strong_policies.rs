@@ -47,7 +47,7 @@ fn file(settings: &str) -> String {
 }
 
 pub(crate) async fn post(s: &Scenario, daemon: usize, path: &str, headers: &[(&str, &str)], body: &Value) -> (u16, Value) {
-    let response = s.ask(daemon, Method::POST, path, headers, &body.to_string()).await;
+    let response = s.request(daemon, Method::POST, path, headers, &body.to_string()).await;
     (response.status.as_u16(), serde_json::from_slice(&response.body).expect("JSON"))
 }
 
@@ -62,10 +62,10 @@ async fn write_under_lock(s: &Scenario, daemon: usize, value: &str) {
     let (status, held) = post(s, daemon, "/v1/locks/eu/job", &[], &json!({"ttl_ms": 10_000, "wait_ms": 10_000})).await;
     assert_eq!(status, 200, "{held}");
     let fence = format!("eu/job={}", held["token"]);
-    let written = s.ask(daemon, Method::PUT, "/v1/kv/eu/fenced", &[("isochrone-fence", &fence)], value).await;
+    let written = s.request(daemon, Method::PUT, "/v1/kv/eu/fenced", &[("isochrone-fence", &fence)], value).await;
     assert!(written.status.is_success(), "{written:?}");
     let release = format!("/v1/locks/eu/job?lease={}", held["lease"].as_str().expect("a lease"));
-    assert_eq!(s.ask(daemon, Method::DELETE, &release, &[], "").await.status, 204);
+    assert_eq!(s.request(daemon, Method::DELETE, &release, &[], "").await.status, 204);
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn p9_keys_and_held_locks_move_with_each_change_of_policy() {
                 assert!(s.put(number % 9, &format!("eu/key{number}"), &value).await < 300);
             }
             // A replica that is left out of a delete, and then returns, must not bring the key back.
-            assert!(s.ask(0, Method::DELETE, "/v1/kv/eu/key0", &[], "").await.status.is_success());
+            assert!(s.request(0, Method::DELETE, "/v1/kv/eu/key0", &[], "").await.status.is_success());
             apply_and_settle(&s, &file(settings)).await;
             assert_eq!(replicas(&s, "eu", "key1").await.len(), count, "{settings}");
             assert_eq!(s.value(3, "eu/key0").await, "404");
@@ -141,7 +141,7 @@ fn p9_keys_and_held_locks_move_with_each_change_of_policy() {
             assert_eq!((status, &retried["lease"], &retried["token"]), (200, &held["lease"], &held["token"]), "{settings}");
             assert_eq!(post(&s, 4, "/v1/locks/eu/job", &[], &json!({"ttl_ms": 1_000})).await.0, 409);
         }
-        let listed = s.ask(2, Method::GET, "/v1/kv/eu", &[], "").await;
+        let listed = s.request(2, Method::GET, "/v1/kv/eu", &[], "").await;
         assert_eq!(String::from_utf8_lossy(&listed.body).matches("\"key\":").count(), KEYS - 1);
         let write = async {
             pause(3_000).await;
@@ -168,7 +168,7 @@ fn p9_tombstones_are_collected_on_a_table_of_its_own_while_other_regions_are_dow
         pause(5_000).await;
         assert_eq!(stored().await, KEYS as u64);
         for number in 0..KEYS {
-            assert_eq!(s.ask(EU[0], Method::DELETE, &format!("/v1/kv/eu/key{number}"), &[], "").await.status, 204);
+            assert_eq!(s.request(EU[0], Method::DELETE, &format!("/v1/kv/eu/key{number}"), &[], "").await.status, 204);
         }
         pause(60_000).await;
         assert_eq!(stored().await, 0);

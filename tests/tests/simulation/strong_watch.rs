@@ -55,7 +55,7 @@ fn concurrent_writes_of_one_key_from_all_regions_are_all_delivered_in_order() {
             pause(5_000).await;
             let write = async |n: usize| {
                 pause(1_000 + 40 * n as u64).await;
-                let response = s.ask(n % 3, Method::PUT, "/v1/kv/strong/k", &[], &n.to_string()).await;
+                let response = s.request(n % 3, Method::PUT, "/v1/kv/strong/k", &[], &n.to_string()).await;
                 (response.version().expect("it is written"), n.to_string())
             };
             let ((events, _), mut written) = tokio::join!(watch(&s, 2, "strong", None, 7), join_all((0..60).map(write)));
@@ -79,8 +79,9 @@ fn a_watch_resumed_at_another_daemon_gets_each_missed_write_once_or_a_gap() {
         };
         let ((events, cursor), _) = tokio::join!(watch(&s, 0, "strong", None, 2), write);
         assert_eq!(events, ["1", "2"]);
-        s.ask(2, Method::POST, "/v1/txn", &[], &json!({"then": [{"put": {"ns": "strong", "key": "k", "text": "3"}}]}).to_string()).await;
-        s.ask(2, Method::DELETE, "/v1/kv/strong/k", &[], "").await;
+        s.request(2, Method::POST, "/v1/txn", &[], &json!({"then": [{"put": {"ns": "strong", "key": "k", "text": "3"}}]}).to_string())
+            .await;
+        s.request(2, Method::DELETE, "/v1/kv/strong/k", &[], "").await;
         s.put(0, "strong/k?ttl=1s", "4").await;
         pause(1_600).await;
         assert_eq!(watch(&s, 1, "strong", cursor.clone(), 20).await.0, ["3", "Delete", "Expire"]);

@@ -110,14 +110,11 @@ fn own_https_ca(identity: &PeerIdentity, names: &[String], public_key: &[u8]) ->
 
 async fn enroll(token: &JoinToken, region: &Region, key: &RenewalKey) -> Result<Enrollment, CommandFailure> {
     let request = EnrollRequest { secret: token.secret.clone(), region: region.clone(), public_key: STANDARD.encode(key.public_der()) };
-    post(token, "/v1/join", &request).await?.ok_or_else(|| {
-        CommandFailure::new(ExitReason::Absent, format!("{} does not admit machines", token.server), "it has no route /v1/join")
-            .advise("The address after the @ in the token must be that of the admin API, not the client API.")
-    })
+    post(token, "/v1/join", &request).await
 }
 
-/// Sends a request with the secret, after the server has proved that it has the pinned certificate. `None` if it lacks the route.
-async fn post<T: DeserializeOwned>(token: &JoinToken, path: &str, body: &impl Serialize) -> Result<Option<T>, CommandFailure> {
+/// Sends a request with the secret, after the server has proved that it has the pinned certificate.
+async fn post<T: DeserializeOwned>(token: &JoinToken, path: &str, body: &impl Serialize) -> Result<T, CommandFailure> {
     let tls =
         pinned_tls::client_config(token.server_pin).map_err(|error| CommandFailure::failed("cannot set up TLS", error.to_string()))?;
     let access = DaemonAccess { bearer: BearerSource::Nobody, ca_file: None, timeout: REQUEST_TIMEOUT };
@@ -125,11 +122,11 @@ async fn post<T: DeserializeOwned>(token: &JoinToken, path: &str, body: &impl Se
     let client =
         DaemonClient::with_builder(&url, &access, RETRIES, 1, |builder| builder.timeout(REQUEST_TIMEOUT).tls_backend_preconfigured(tls))?;
     let request = ApiRequest::new(Method::POST, path).payload(RequestPayload::Bytes(json!(body).to_string().into()));
-    let response = client.json(&request).await;
-    if response.as_ref().is_err_and(|failure| failure.exit == ExitReason::Absent) {
-        return Ok(None);
-    }
-    let response = response.map_err(|failure| match failure.exit {
+    let response = client.json(&request).await.map_err(|failure| match failure.exit {
+        ExitReason::Absent => {
+            CommandFailure::new(ExitReason::Absent, format!("{} does not admit machines", token.server), format!("it has no route {path}"))
+                .advise("The address after the @ in the token must be that of the admin API, not the client API.")
+        }
         _ if failure.kind() == Some("forbidden") => failure.advise("Run `isochrone join-token create` on a member for a new one."),
         ExitReason::Unreachable => failure.advise(
             "Check that the daemon there is running and that its admin port (TCP) is open. Behind NAT, replace the address after \

@@ -17,7 +17,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) async fn check_inbound(
     listen: SocketAddr,
     advertised: &str,
-    request: impl Future<Output = Result<Option<JoinPlan>, CommandFailure>>,
+    request: impl Future<Output = Result<JoinPlan, CommandFailure>>,
 ) -> Result<JoinPlan, CommandFailure> {
     let socket = UdpSocket::bind(listen).await;
     let socket = socket.map_err(|error| CommandFailure::failed(format!("cannot listen on {listen}"), error.to_string()))?;
@@ -30,11 +30,7 @@ pub(super) async fn check_inbound(
     let plan = tokio::select! {
         biased;
         plan = request => plan?,
-        () = respond => None,
-    };
-    let Some(plan) = plan else {
-        print_notice("warning: that member runs an earlier release, so this machine's address is not checked");
-        return Ok(JoinPlan::default());
+        never = respond => never,
     };
     let problem = match (&plan.unreached_from[..], was_probed) {
         ([], true) => return Ok(plan),

@@ -244,7 +244,7 @@ impl Cluster {
         self.join_once(n, seed).await.unwrap();
     }
 
-    pub(crate) async fn state_asked_by(&self, n: u128, of: u128) -> Result<isochrone_council::ClusterState, WireError> {
+    pub(crate) async fn state_requested_by(&self, n: u128, of: u128) -> Result<isochrone_council::ClusterState, WireError> {
         let net = self.net.clone();
         let call = move |body, deadline| -> BoxFuture<'static, _> { Box::pin(net.call(NodeId(n), NodeId(of), body, deadline)) };
         self.node(n).state_via(call, TIMEOUT).await

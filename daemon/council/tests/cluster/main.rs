@@ -227,8 +227,8 @@ async fn a_removed_member_is_refused_for_ever_and_its_successor_is_taken() {
     }
     let gone = Refusal::Removed(NodeId(2), StoreId(1002));
     assert_eq!(cluster.join_once(2, 1).await, Err(JoinError::Refused(gone)));
-    assert!(cluster.state_asked_by(2, 1).await.unwrap_err().to_string().contains("removed"));
-    assert!(cluster.state_asked_by(3, 1).await.is_ok());
+    assert!(cluster.state_requested_by(2, 1).await.unwrap_err().to_string().contains("removed"));
+    assert!(cluster.state_requested_by(3, 1).await.is_ok());
     cluster.settle(1).await;
     assert!(!cluster.node(1).state().placement.eventual.current().members().contains(&NodeId(2)));
 

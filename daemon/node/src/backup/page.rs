@@ -64,7 +64,7 @@ impl PageReader<'_> {
         let (mut nodes, mut failure) = (self.source.nodes.clone(), None);
         loop {
             let assignment = self.assign_slots(&nodes).map_err(|error| failure.take().unwrap_or(error))?;
-            let (asked, mut scans) = (assignment.len(), Vec::new());
+            let (node_count, mut scans) = (assignment.len(), Vec::new());
             for (node, scan) in join_all(assignment.into_iter().map(|(node, slots)| self.scan_at(node, slots))).await {
                 match scan {
                     Ok(scan) => scans.push(scan),
@@ -75,7 +75,7 @@ impl PageReader<'_> {
                     }
                 }
             }
-            if scans.len() == asked {
+            if scans.len() == node_count {
                 return Ok(scans);
             }
         }
@@ -104,10 +104,14 @@ impl PageReader<'_> {
     }
 
     async fn scan_at(&self, node: NodeId, slots: Vec<Slot>) -> (NodeId, Result<ScannedRows, BackupError>) {
-        let asked = SlotScan { cut: self.source.cut, ns: self.ns.clone(), slots, after: self.cursor.after.clone() };
+        let request = SlotScan { cut: self.source.cut, ns: self.ns.clone(), slots, after: self.cursor.after.clone() };
         (
             node,
-            if node == self.cx.me.node { scan::scan(self.cx, &asked).await } else { self.cx.call(node, &PeerRequest::Scan(asked)).await },
+            if node == self.cx.me.node {
+                scan::scan(self.cx, &request).await
+            } else {
+                self.cx.call(node, &PeerRequest::Scan(request)).await
+            },
         )
     }
 
@@ -122,9 +126,9 @@ impl PageReader<'_> {
         let slot = slot_of(&ns, key.as_bytes());
         let tables = self.tables(self.source.cut.ok_or(BackupError::ImageGone)?, slot)?;
         let quorum = quorum_among(tables.of_key(&KeyName { namespace: ns.clone(), key: key.clone() }), &self.source.nodes)?;
-        let ask = PeerRequest::Look(self.source.cut, ns, EntryPlace { slot, kind: Kind::Value, key });
-        let asked = quorum.into_iter().map(|node| self.cx.call::<Option<ReplicaRow>>(node, &ask));
-        match try_join_all(asked).await?.into_iter().flatten().reduce(ReplicaRow::join) {
+        let request = PeerRequest::Look(self.source.cut, ns, EntryPlace { slot, kind: Kind::Value, key });
+        let calls = quorum.into_iter().map(|node| self.cx.call::<Option<ReplicaRow>>(node, &request));
+        match try_join_all(calls).await?.into_iter().flatten().reduce(ReplicaRow::join) {
             Some(ReplicaRow::Strong(register)) => Ok(*register),
             _ => Ok(ImagedRegister::default()),
         }

@@ -70,8 +70,8 @@ impl BackupContext<'_> {
 
     /// Sends a request to all `nodes` concurrently. Returns the nodes that succeeded, in their original order, and their responses.
     pub(super) async fn call_each<T: DeserializeOwned>(&self, nodes: &[NodeId], request: &PeerRequest) -> (Vec<NodeId>, Vec<T>) {
-        let answers = join_all(nodes.iter().map(|&node| self.call(node, request))).await;
-        nodes.iter().zip(answers).filter_map(|(node, response)| Some((*node, response.ok()?))).unzip()
+        let responses = join_all(nodes.iter().map(|&node| self.call(node, request))).await;
+        nodes.iter().zip(responses).filter_map(|(node, response)| Some((*node, response.ok()?))).unzip()
     }
 
     /// The members that can be reached, nearest first.
@@ -86,7 +86,7 @@ impl BackupContext<'_> {
         match *request {
             PeerRequest::Probe => return Ok(encode(&(self.stamps.last(), (self.complete_through)()))),
             PeerRequest::Image { cut, phases } => return Ok(encode(&self.take_image(cut, phases)?)),
-            PeerRequest::Scan(ref asked) => return Ok(encode(&scan::scan(self, asked).await?)),
+            PeerRequest::Scan(ref slot_scan) => return Ok(encode(&scan::scan(self, slot_scan).await?)),
             PeerRequest::Look(cut, ref ns, ref place) => return Ok(encode(&scan::lookup(self, cut, ns, place)?)),
             PeerRequest::History(ref other) => return Ok(encode(&self.update_history(|own| own.merge(other.clone())).await?)),
             PeerRequest::Pause { cut, longest } => {

@@ -135,8 +135,8 @@ impl Invalidator {
         let mut common = self.sweep_report(&namespaces);
         let body = wire::encode(&InvalidationRequest::Swept(namespaces.clone()));
         let call = Call::new(wire::INVALIDATIONS, body, self.local.options.read_deadline);
-        let ask = |peer| self.local.mesh.ask(peer, call.clone());
-        let responses: Vec<_> = stream::iter(self.local.others()).map(ask).buffer_unordered(CONCURRENT_REPORTS).try_collect().await?;
+        let request = |peer| self.local.mesh.ask(peer, call.clone());
+        let responses: Vec<_> = stream::iter(self.local.others()).map(request).buffer_unordered(CONCURRENT_REPORTS).try_collect().await?;
         for response in &responses {
             let report: SweepReport = wire::read(response)?;
             if report.phase != common.phase || report.through.len() != namespaces.len() {

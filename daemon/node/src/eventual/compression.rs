@@ -1,4 +1,4 @@
-//! Compresses replication batches with zstd, where that pays. Since cluster format 6.
+//! Compresses replication batches with zstd, where that pays.
 
 use std::cell::RefCell;
 

@@ -131,21 +131,21 @@ impl ReadPath {
         deadline: Instant,
         limit: usize,
     ) -> Result<ListPage, Refusal> {
-        let asked = Instant::now();
+        let began = Instant::now();
         let assignment = self.assign_slots(view, &request.ns);
-        let answers = assignment.into_iter().map(|(node, slots)| {
+        let pages = assignment.into_iter().map(|(node, slots)| {
             let request = ListRequest { slots: Some(slots), ..request.clone() };
             async move { self.list_at(node, &request, deadline).await.map_err(|e| e.at(node)) }
         });
-        let answers = futures_util::future::try_join_all(answers).await;
-        let answers = answers.map_err(|detail| Refusal::NoReplica { detail: Cow::Owned(detail.to_string()) })?;
-        let complete_to = answers.iter().filter_map(|a| a.next.clone()).min();
-        let spent_ms = u64::try_from(asked.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let age_ms = answers.iter().map(|a| a.age_ms).reduce(|a, b| Some(a?.max(b?))).flatten().map(|age| age + spent_ms);
+        let pages = futures_util::future::try_join_all(pages).await;
+        let pages = pages.map_err(|detail| Refusal::NoReplica { detail: Cow::Owned(detail.to_string()) })?;
+        let complete_to = pages.iter().filter_map(|a| a.next.clone()).min();
+        let spent_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let age_ms = pages.iter().map(|a| a.age_ms).reduce(|a, b| Some(a?.max(b?))).flatten().map(|age| age + spent_ms);
         let mut gone = Session::default();
-        answers.iter().for_each(|response| gone.join(&response.gone));
+        pages.iter().for_each(|response| gone.join(&response.gone));
         let mut merged: BTreeMap<Key, Listed> = BTreeMap::new();
-        for entry in answers.into_iter().flat_map(|a| a.entries).map(|entry| Listed::from(entry.listed)) {
+        for entry in pages.into_iter().flat_map(|a| a.entries).map(|entry| Listed::from(entry.listed)) {
             if complete_to.as_ref().is_none_or(|bound| entry.key <= *bound) {
                 merged.insert(entry.key.clone(), entry);
             }

@@ -29,8 +29,8 @@ impl MajorityListing<'_> {
     /// The replicas of `slot` that have responded, if they form a majority.
     fn of(&self, slot: Slot) -> Option<Vec<NodeId>> {
         let replicas = self.view.replicas(self.ns, slot).read;
-        let answered: Vec<NodeId> = replicas.iter().copied().filter(|node| self.responses.contains_key(node)).collect();
-        (2 * answered.len() > replicas.len()).then_some(answered)
+        let responders: Vec<NodeId> = replicas.iter().copied().filter(|node| self.responses.contains_key(node)).collect();
+        (2 * responders.len() > replicas.len()).then_some(responders)
     }
 
     fn is_complete(&self) -> bool {
@@ -56,7 +56,7 @@ impl ReadPath {
         deadline: Instant,
         limit: usize,
     ) -> Result<ListPage, Refusal> {
-        let asked = Instant::now();
+        let began = Instant::now();
         let majority = self.collect_majority_listing(view, &request, deadline).await?;
         let complete_to = majority.complete_to();
         let mut keys: BTreeSet<&Key> = BTreeSet::new();
@@ -68,7 +68,7 @@ impl ReadPath {
             }
             entries.extend(self.agreed(&majority, &request, key, deadline).await?);
         }
-        let spent_ms = u64::try_from(asked.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let spent_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
         let age_ms = majority.responses.values().filter_map(|response| response.age_ms).min().map(|age| age.saturating_add(spent_ms));
         let mut gone = Session::default();
         let hidden = majority.responses.values().flat_map(|response| &response.entries).filter(|state| !self.is_visible(state));
@@ -89,15 +89,15 @@ impl ReadPath {
                 slots_of.entry(node).or_default().push(slot);
             }
         }
-        let ask = |(node, slots): (NodeId, Vec<Slot>)| {
+        let list_at = |(node, slots): (NodeId, Vec<Slot>)| {
             let slots = (slots.len() < usize::from(SLOTS)).then_some(slots);
             let request = ListRequest { slots, dead: true, ..request.clone() };
             async move { (node, self.list_at(node, &request, deadline).await) }
         };
-        let mut asked: FuturesUnordered<_> = slots_of.into_iter().map(ask).collect();
+        let mut pending: FuturesUnordered<_> = slots_of.into_iter().map(list_at).collect();
         let mut majority = MajorityListing { view, ns: &request.ns, responses: BTreeMap::new() };
         let mut failures = Vec::new();
-        while let Some((node, response)) = asked.next().await {
+        while let Some((node, response)) = pending.next().await {
             match response {
                 Ok(response) => drop(majority.responses.insert(node, response)),
                 Err(failure) => failures.push(format!("{node}: {failure}")),

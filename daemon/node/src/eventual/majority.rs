@@ -70,19 +70,19 @@ impl ReadPath {
     pub(crate) async fn find_at_majority(&self, view: &ClusterView, wanted: &KeyLookup<'_>) -> Result<FoundState, Refusal> {
         let replicas = view.replicas(wanted.ns, wanted.slot).read;
         let deadline = wanted.deadline.min(Instant::now() + self.local.options.read_deadline);
-        let (answers, newest) = loop {
+        let (responses, newest) = loop {
             let own = self.record_in_transit(wanted)?;
-            let answers = self.query_majority(&replicas, wanted, deadline).await?;
-            let theirs = answers.iter().fold(None, |newest, (_, response)| join(newest, response.record.clone()));
+            let responses = self.query_majority(&replicas, wanted, deadline).await?;
+            let theirs = responses.iter().fold(None, |newest, (_, response)| join(newest, response.record.clone()));
             // If it was delivered meanwhile, the replicas may have either not received it yet or already dropped its tombstone (E7).
             if theirs.is_some() || own.as_ref().is_none_or(|own| self.is_in_transit(own)) {
-                break (answers, join(own, theirs));
+                break (responses, join(own, theirs));
             }
         };
         if let Some(newest) = &newest {
-            self.read_repair(&replicas, wanted, &answers, newest, deadline).await?;
+            self.read_repair(&replicas, wanted, &responses, newest, deadline).await?;
         }
-        let age_ms = answers.iter().filter_map(|(_, response)| response.age_ms).min();
+        let age_ms = responses.iter().filter_map(|(_, response)| response.age_ms).min();
         Ok(FoundState {
             record: newest,
             age_ms,
@@ -112,15 +112,15 @@ impl ReadPath {
         deadline: Instant,
     ) -> Result<Vec<(NodeId, ReadResponse)>, Refusal> {
         let request = wanted.request(None);
-        let mut asked: FuturesUnordered<_> = replicas.iter().map(|&node| self.query_one(node, request.clone(), deadline)).collect();
-        let (mut answers, mut failures) = (Vec::new(), Vec::new());
-        while let Some((node, response)) = asked.next().await {
+        let mut pending: FuturesUnordered<_> = replicas.iter().map(|&node| self.query_one(node, request.clone(), deadline)).collect();
+        let (mut responses, mut failures) = (Vec::new(), Vec::new());
+        while let Some((node, response)) = pending.next().await {
             match response {
-                Ok(response) => answers.push((node, response)),
+                Ok(response) => responses.push((node, response)),
                 Err(failure) => failures.push(failure.to_string()),
             }
-            if 2 * answers.len() > replicas.len() {
-                return Ok(answers);
+            if 2 * responses.len() > replicas.len() {
+                return Ok(responses);
             }
         }
         metrics::counter!("isochrone_node_quorum_timeouts_total", "of" => "read").increment(1);
@@ -140,13 +140,13 @@ impl ReadPath {
         &self,
         replicas: &[NodeId],
         wanted: &KeyLookup<'_>,
-        answers: &[(NodeId, ReadResponse)],
+        responses: &[(NodeId, ReadResponse)],
         newest: &Record,
         deadline: Instant,
     ) -> Result<(), Refusal> {
         let is_behind = |response: &ReadResponse| response.record.as_ref().is_none_or(|held| held.is_older_than(newest));
-        let behind: Vec<NodeId> = answers.iter().filter(|(_, response)| is_behind(response)).map(|(node, _)| *node).collect();
-        let mut have = answers.len() - behind.len();
+        let behind: Vec<NodeId> = responses.iter().filter(|(_, response)| is_behind(response)).map(|(node, _)| *node).collect();
+        let mut have = responses.len() - behind.len();
         if behind.is_empty() {
             return Ok(());
         }
@@ -154,7 +154,7 @@ impl ReadPath {
         let entry = Entry { ns: wanted.ns.clone(), kind: wanted.kind, key: wanted.key.clone(), record: newest.clone() };
         let body = wire::encode(&ReadRepairRequest { entry });
         // A stopping replica first falls behind, and may be gone before it is repaired. So also repair the replicas that had not responded.
-        let unheard = replicas.iter().copied().filter(|node| answers.iter().all(|(answered, _)| answered != node));
+        let unheard = replicas.iter().copied().filter(|node| responses.iter().all(|(responder, _)| responder != node));
         let repair = |node| self.repair_replica(node, body.clone(), deadline);
         let (mut repairs, mut failures) = (behind.into_iter().chain(unheard).map(repair).collect::<FuturesUnordered<_>>(), Vec::new());
         while 2 * have <= replicas.len() {

@@ -123,8 +123,8 @@ impl StateExchange {
             key_bytes += key.as_bytes().len();
             key_bytes <= PAGE_KEY_BYTES_MAX
         };
-        let asked = &names[..names.iter().take(NAMES_MAX).take_while(fits).count()];
-        let body = wire::encode(&PullRequest { names: asked.to_vec() });
+        let requested = &names[..names.iter().take(NAMES_MAX).take_while(fits).count()];
+        let body = wire::encode(&PullRequest { names: requested.to_vec() });
         let sent = body.len();
         let call = Call { service, class, deadline: self.local.options.read_deadline, body, retries: true };
         let bytes = self.local.call_for_states(node, call).await.map_err(|e| e.at(node))?;
@@ -132,7 +132,7 @@ impl StateExchange {
             if service == wire::PULL_KEYS { wire::read(&bytes)? } else { (wire::read(&bytes)?, Vec::new()) };
         let PullResponse { entries, looked_at, stable_through } = response;
         let looked_at = usize::try_from(looked_at).unwrap_or(usize::MAX);
-        if looked_at == 0 || looked_at > asked.len() || !streamed.iter().all(|name| asked.contains(name)) {
+        if looked_at == 0 || looked_at > requested.len() || !streamed.iter().all(|name| requested.contains(name)) {
             return Err(ExchangeError::Protocol("the response covers no key, or more keys than were requested").at(node));
         }
         Ok((PulledPage { entries, looked_at, stable_through, sent, received: bytes.len() }, streamed))

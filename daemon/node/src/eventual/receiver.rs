@@ -104,7 +104,7 @@ impl ReplicationReceiver {
     /// Serves a peer's replication stream until it ends or a newer one replaces it.
     pub(crate) async fn receive_replication(self: Arc<Self>, peer: PeerIdentity, channel: Channel) {
         let guard = self.streams.enter(peer.node).await;
-        let (mut answers, frames) = channel.split();
+        let (mut out, frames) = channel.split();
         let mut frames = FrameQueue::of(frames);
         let mut waiting: FuturesOrdered<BoxFuture<'static, FrameDone>> = FuturesOrdered::new();
         let mut pieces = Vec::new();
@@ -123,12 +123,12 @@ impl ReplicationReceiver {
                     if has_skipped && matches!(done, FrameDone::Watermarks(..)) {
                         continue;
                     }
-                    if !self.finish_frame(&peer, done, &mut answers).await {
+                    if !self.finish_frame(&peer, done, &mut out).await {
                         break;
                     }
                 }
                 Some(response) = catching_up.next(), if !catching_up.is_empty() => {
-                    if answers.send(wire::encode(&response)).await.is_err() { break }
+                    if out.send(wire::encode(&response)).await.is_err() { break }
                 }
                 () = tokio::time::sleep(BACKLOG_PAUSE), if is_backlogged => {}
                 frame = frames.next(), if !is_backlogged && waiting.len() < self.local.options.window => match frame {
@@ -206,7 +206,7 @@ impl ReplicationReceiver {
     }
 
     /// Applies a heartbeat or sends a batch's response. Returns `false` to end the stream.
-    async fn finish_frame(&self, peer: &PeerIdentity, done: FrameDone, answers: &mut ChannelSender) -> bool {
+    async fn finish_frame(&self, peer: &PeerIdentity, done: FrameDone, out: &mut ChannelSender) -> bool {
         match done {
             FrameDone::Watermarks(heard, epoch) => {
                 self.record_watermarks(peer.node, heard, epoch);
@@ -214,7 +214,7 @@ impl ReplicationReceiver {
             }
             FrameDone::Respond(response) => {
                 let refused = matches!(response, ReplicationResponse::Refused { .. });
-                answers.send(wire::encode(&response)).await.is_ok() && !refused
+                out.send(wire::encode(&response)).await.is_ok() && !refused
             }
         }
     }

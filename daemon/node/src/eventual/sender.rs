@@ -133,7 +133,7 @@ async fn run_stream(context: &OperationLog, peer: NodeId, uses_sent_in: &mut Opt
         Ok(channel) => channel,
         Err(e) => return StreamCloseReason::Broken(ExchangeError::from(e).into()),
     };
-    let (out, answers) = channel.split();
+    let (out, responses) = channel.split();
     let epoch = context.local.view.load().phase_number();
     let stream = ReplicationStream {
         context,
@@ -152,11 +152,11 @@ async fn run_stream(context: &OperationLog, peer: NodeId, uses_sent_in: &mut Opt
         uses_sent_in,
         out,
     };
-    stream.run(FrameQueue::of(answers)).await
+    stream.run(FrameQueue::of(responses)).await
 }
 
 impl ReplicationStream<'_> {
-    async fn run(mut self, mut answers: FrameQueue) -> StreamCloseReason {
+    async fn run(mut self, mut responses: FrameQueue) -> StreamCloseReason {
         let mut head = self.context.head.subscribe();
         let mut view = self.context.local.view_changed.subscribe();
         let mut beat = interval(self.context.local.options.heartbeat);
@@ -183,7 +183,7 @@ impl ReplicationStream<'_> {
             let heartbeat_at = self.last_heartbeat.1 + HEARTBEAT_INTERVAL_MIN;
             tokio::select! {
                 biased;
-                answer = answers.next() => match answer {
+                frame = responses.next() => match frame {
                     Some(Ok(bytes)) => if let Err(reason) = self.on_response(&bytes) {
                         return StreamCloseReason::Broken(reason.into());
                     },

@@ -505,8 +505,8 @@ async fn complete(context: &SlotFetcher) {
         .map(|slot| (slot, view.joiners(slot).into_iter().filter(|n| view.members.contains_key(n)).collect()))
         .collect();
     let nodes: BTreeSet<NodeId> = waiting.iter().flat_map(|(_, joiners)| joiners.iter().copied()).collect();
-    let asked = nodes.into_iter().map(|node| async move { (node, context.request_fetched_slots(node, from).await) });
-    let filled: BTreeMap<NodeId, BTreeSet<Slot>> = futures_util::future::join_all(asked).await.into_iter().collect();
+    let calls = nodes.into_iter().map(|node| async move { (node, context.request_fetched_slots(node, from).await) });
+    let filled: BTreeMap<NodeId, BTreeSet<Slot>> = futures_util::future::join_all(calls).await.into_iter().collect();
     let is_done = |slot: &Slot, joiners: &[NodeId]| joiners.iter().all(|n| filled.get(n).is_some_and(|f| f.contains(slot)));
     let slots: Vec<Slot> = waiting.iter().filter(|(slot, joiners)| is_done(slot, joiners)).map(|(slot, _)| *slot).collect();
     metrics::gauge!("isochrone_node_slots_waiting_to_move").set((waiting.len() - slots.len()) as f64);

@@ -146,8 +146,8 @@ async fn try_join(context: &ClusterMembership, hooks: &Hooks) -> Result<(), Join
 }
 
 async fn any_seed_has_cluster(context: &ClusterMembership) -> bool {
-    let asked = context.local.options.join.iter().map(|seed| super::split_brain::state_at_seed(&context.local, seed));
-    futures_util::future::join_all(asked).await.iter().flatten().any(isochrone_council::ClusterState::is_founded)
+    let calls = context.local.options.join.iter().map(|seed| super::split_brain::state_at_seed(&context.local, seed));
+    futures_util::future::join_all(calls).await.iter().flatten().any(isochrone_council::ClusterState::is_founded)
 }
 
 /// Ends the process because the council rejects this node permanently.

@@ -149,7 +149,7 @@ impl RollbackDetector {
         wire::encode(&HandshakeNote { runs: lock(&self.runs).clone(), heard })
     }
 
-    /// Checks both ends of a handshake that started at `began`. An earlier release sends no note, and is admitted.
+    /// Checks both ends of a handshake that started at `began`.
     pub(crate) fn check(&self, peer: NodeId, store: StoreId, note: &[u8], began: Instant) -> Result<(), String> {
         if let Some(note) = wire::decode::<HandshakeNote>(note).ok().filter(|_| !self.is_off) {
             self.check_peer(peer, store, &note.runs, began)?;

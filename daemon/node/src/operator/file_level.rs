@@ -17,6 +17,8 @@ use super::apply::name;
 use crate::cluster::local::LocalNode;
 use crate::wire;
 
+/// The level of 0.5.0, the oldest release that may run beside this one.
+const LEVEL_MIN: u32 = 9;
 /// The longest wait for a member to report its level.
 const PROBE_WAIT: Duration = Duration::from_secs(3);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -30,6 +32,9 @@ impl AdminService {
     /// Fails if a member cannot read `feature`, which has the level `needed`. An unreachable member counts as able to read
     /// the level of the active file, so that an outage does not block ordinary changes.
     pub(super) async fn require_file_level(&self, needed: u32, feature: &str, active_level: u32) -> Result<(), OperatorRefusal> {
+        if needed <= LEVEL_MIN {
+            return Ok(());
+        }
         let state = self.local.council.state();
         let obstacle = async |member: &Member| {
             let (local, node) = (Arc::clone(&self.local), member.node);

@@ -1,4 +1,4 @@
-//! What `apply` requires of the members before a name enters or leaves `removed_namespaces` (N3).
+//! What `apply` requires of the members before a name leaves `removed_namespaces` (N3).
 
 use std::collections::BTreeSet;
 use std::time::Duration;

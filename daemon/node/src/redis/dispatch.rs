@@ -305,8 +305,7 @@ impl RedisPath {
         Some(parts)
     }
 
-    /// Runs the commands of each home together. A command with several homes waits for those before it. Before cluster format 4,
-    /// transactions run this way too.
+    /// Runs the commands of each home together. A command with several homes waits for those before it.
     async fn run_by_home(self: &Arc<Self>, mut batch: RedisBatch) -> Replies {
         let deadline = Instant::now() + BATCH_TIMEOUT;
         if !batch.watched.is_empty() {

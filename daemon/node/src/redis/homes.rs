@@ -96,7 +96,10 @@ impl RedisPath {
     }
 
     fn shares_forwarded_writes(&self) -> bool {
-        self.local.has_format(EVICTIONS) && !self.local.options.has_planted_bug(Mutation::HideForwardedWrites)
+        if self.local.options.has_planted_bug(Mutation::HideForwardedWrites) {
+            return false;
+        }
+        self.local.has_format(EVICTIONS)
     }
 
     /// Call this before a forwarded write is acknowledged. If it has left the region, the neighbours learn of it too, so that their clients

@@ -25,8 +25,7 @@ pub(super) enum RedisRequest {
     Cursor(u64),
     /// Waits until `count` other replicas have the receiver's writes. The response is the number that do.
     Wait { ns: Namespace, count: u32, timeout_ms: u32 },
-    /// Locks keys at their home until the call's deadline (C6). The response is a [`LockOutcome`]. This variant and the later ones exist
-    /// since cluster format 4.
+    /// Locks keys at their home until the call's deadline (C6). The response is a [`LockOutcome`].
     Lock(LockRequest),
     /// Runs commands under these locks, as of `now_ms`, and releases the locks. The response is a [`ForwardedOutcome`].
     Commit { locks: u64, now_ms: i64, batch: ForwardedBatch },
@@ -34,7 +33,7 @@ pub(super) enum RedisRequest {
     Unlock(u64),
     /// A step of a hand-over (C3).
     HandOver(HandOverStep),
-    /// Like `Lock`, for keys that the sender deletes. A string or a hash comes as an empty string. Since cluster format 7.
+    /// Like `Lock`, for keys that the sender deletes. A string or a hash comes as an empty string.
     LockToDelete(LockRequest),
     /// Replaces `Run` and `Commit`. The sender gets the notices, and publishes the messages. Since cluster format 8.
     RunWithNotices(ForwardedBatch, ForwardedOptions),
@@ -249,9 +248,9 @@ pub(super) enum ForwardedOutcome {
     Failed(Bytes),
     /// Nothing was run, and the sender should run the commands itself.
     Declined,
-    /// Nothing was run, because a hand-over is in progress. The sender should try again. Since cluster format 4.
+    /// Nothing was run, because a hand-over is in progress. The sender should try again.
     Busy,
-    /// Nothing was run, because another replica stands in for the receiver. Since cluster format 4.
+    /// Nothing was run, because another replica stands in for the receiver.
     Away,
     /// Like `Ran`, with each reply's notices. Since cluster format 8.
     RanWithNotices { results: Vec<EncodedResult>, clock: Hlc, written: Vec<WrittenState> },

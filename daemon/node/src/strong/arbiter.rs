@@ -137,7 +137,7 @@ impl StrongPath {
         let gone = async { while self.strong.round_trip_micros(arbiter).is_some() && changed.changed().await.is_ok() {} };
         tokio::select! {
             biased;
-            answer = self.local.mesh.ask(arbiter, call) => match answer {
+            response = self.local.mesh.ask(arbiter, call) => match response {
                 Ok(bytes) => wire::read(&bytes).map_err(|_| true),
                 Err(error) => match PeerRefusal::of(&error) {
                     Some(refusal) => Err(refusal == PeerRefusal::ResponseTooLong),

@@ -86,7 +86,7 @@ impl QuorumEngine {
         for scopes in own.chunks(self.options.page_keys.max(1)) {
             scopes.iter().for_each(|&scope| self.send_bulk(self.me, Request { scope, tag, ask: AcceptorRequest::SetFloor { floor } }));
             for _ in scopes {
-                let response = tokio::time::timeout(timeout, line.answers.recv()).await.ok().flatten();
+                let response = tokio::time::timeout(timeout, line.responses.recv()).await.ok().flatten();
                 if !response.is_some_and(|response| matches!(response.told, AcceptorResponse::Done { .. })) {
                     return false;
                 }

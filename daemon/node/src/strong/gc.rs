@@ -215,7 +215,7 @@ async fn collect_keys(context: &StrongUpkeep, configuration: Arc<Configuration>,
         }
         outputs = tokio::select! {
             biased;
-            Some(response) = line.answers.recv() => collector.answer(response),
+            Some(response) = line.responses.recv() => collector.answer(response),
             () = tokio::time::sleep_until(late_at) => collector.late(),
         };
     }

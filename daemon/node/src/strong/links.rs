@@ -147,9 +147,9 @@ async fn is_needed(context: &StrongPath, peer: NodeId, class: Traffic) -> bool {
 
 /// Sends requests and receives responses until the channel breaks.
 async fn run_channel(context: &StrongPath, peer: NodeId, link: &QuorumLink, channel: Channel) {
-    let (out, mut answers) = channel.split();
+    let (out, mut incoming) = channel.split();
     let hear = async {
-        while let Ok(Some(frame)) = answers.message().await {
+        while let Ok(Some(frame)) = incoming.message().await {
             let Ok(responses) = messages::<LinkMessage<Answer, ForwardedResult, BallotResponse, IssuerMessage>>(&frame) else {
                 tracing::warn!(%peer, "cannot decode a quorum response; closing the channel");
                 return;

@@ -159,9 +159,9 @@ impl StrongPath {
             };
             let members: BTreeSet<Member> =
                 configurations.distinct_in(&command.ns).iter().flat_map(|configuration| configuration.members()).collect();
-            let mut asked: FuturesUnordered<_> = members.into_iter().map(|member| self.keys_at(member, list.clone(), deadline)).collect();
+            let mut pending: FuturesUnordered<_> = members.into_iter().map(|member| self.keys_at(member, list.clone(), deadline)).collect();
             let mut responses = ListingResponses { configurations, by_member: BTreeMap::new() };
-            while let Ok(Some((member, response))) = tokio::time::timeout_at(deadline, asked.next()).await {
+            while let Ok(Some((member, response))) = tokio::time::timeout_at(deadline, pending.next()).await {
                 match response {
                     Ok(keys) => drop(responses.by_member.insert(member, keys)),
                     Err(failure) => failures.push(format!("{}: {failure}", member.node)),

@@ -380,8 +380,8 @@ impl QuorumEngine {
 
     /// Whether the store has space for what the request may write. Writes that free space or need very little are allowed until the
     /// disk's reserve is used up.
-    fn has_space_for(&self, ask: &AcceptorRequest) -> bool {
-        match ask {
+    fn has_space_for(&self, request: &AcceptorRequest) -> bool {
+        match request {
             AcceptorRequest::Read { .. } | AcceptorRequest::List { .. } => true,
             AcceptorRequest::Accept { record, .. } if !is_allowed_when_full(&record.envelope.content) => self.store.has_room(),
             AcceptorRequest::Copy { .. } => self.store.has_room(),
@@ -420,9 +420,9 @@ impl QuorumEngine {
         if self.store.is_failed() {
             return;
         }
-        let answers = lock(&self.acceptor).synced(through);
+        let responses = lock(&self.acceptor).synced(through);
         let mut work = VecDeque::new();
-        answers.into_iter().for_each(|(to, response)| self.respond(to, response, &mut work));
+        responses.into_iter().for_each(|(to, response)| self.respond(to, response, &mut work));
         self.run(work);
     }
 

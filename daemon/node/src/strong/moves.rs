@@ -33,7 +33,7 @@ pub(super) struct ResponseChannel<'a> {
     /// The round number to create the mover or collector with.
     pub(super) number: u64,
     round: RoundId,
-    pub(super) answers: mpsc::UnboundedReceiver<Answer>,
+    pub(super) responses: mpsc::UnboundedReceiver<Answer>,
 }
 
 impl<'a> ResponseChannel<'a> {
@@ -41,9 +41,9 @@ impl<'a> ResponseChannel<'a> {
     pub(super) fn open(strong: &'a QuorumEngine, requester: Requester) -> Self {
         let number = strong.last_round.fetch_add(1, Ordering::Relaxed) + 1;
         let round = RoundId::new(requester, number);
-        let (sender, answers) = mpsc::unbounded_channel();
+        let (sender, responses) = mpsc::unbounded_channel();
         lock(&strong.response_channels).insert(round, sender);
-        Self { strong, number, round, answers }
+        Self { strong, number, round, responses }
     }
 }
 

@@ -113,8 +113,8 @@ impl QuorumEngine {
         let window = 2 * (self.deadline() + ANONYMOUS_MARGIN);
         let mut used = 0;
         let mut next_expiry = window;
-        for answered in &accepted.envelope.ring {
-            let left = Duration::from_micros(answered.id.until.0.saturating_add(self.bounds.skew_micros).saturating_sub(now.0));
+        for write in &accepted.envelope.ring {
+            let left = Duration::from_micros(write.id.until.0.saturating_add(self.bounds.skew_micros).saturating_sub(now.0));
             if !left.is_zero() && left <= window {
                 used += 1;
                 next_expiry = next_expiry.min(left);

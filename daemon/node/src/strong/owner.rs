@@ -284,9 +284,9 @@ impl StrongPath {
     }
 
     /// Sends an idempotent RPC to another daemon's strong path.
-    pub(super) async fn call_strong(&self, peer: NodeId, ask: &StrongRequest, until: Instant) -> Result<StrongReply, ExchangeError> {
+    pub(super) async fn call_strong(&self, peer: NodeId, request: &StrongRequest, until: Instant) -> Result<StrongReply, ExchangeError> {
         let deadline = until.saturating_duration_since(Instant::now());
-        let call = Call { service: wire::STRONG, class: Traffic::Foreground, deadline, body: wire::encode(ask), retries: true };
+        let call = Call { service: wire::STRONG, class: Traffic::Foreground, deadline, body: wire::encode(request), retries: true };
         let response = self.local.mesh.ask(peer, call).await?;
         wire::read(&response)
     }

@@ -105,6 +105,9 @@ impl QuorumEngine {
     /// Sends a request of the proposer to a peer.
     pub(super) fn send_for_proposer(&self, to: Member, request: &Request) {
         let AcceptorRequest::Read { key, .. } = &request.ask else { return self.send(to.node, request, false) };
+        if Mutation::RecordFromEach.is_planted(self.mutation) {
+            return self.send(to.node, request, false);
+        }
         let mut fetches = lock(&self.read_records.fetches);
         // A fetch that is long overdue was lost, or it is so large that reads wait for it.
         let is_fetching =
@@ -113,7 +116,7 @@ impl QuorumEngine {
             fetches.begin(key, (request.tag, to.node), Instant::now() + hedge_delay(micros));
         }
         drop(fetches);
-        let can_omit_record = self.format.load(Ordering::Acquire) >= REMOTE_CACHING && !Mutation::RecordFromEach.is_planted(self.mutation);
+        let can_omit_record = self.format.load(Ordering::Acquire) >= REMOTE_CACHING;
         if is_fetching && can_omit_record {
             self.send_message(to.node, &LinkMessage::<(), (), _>::Ballot(request), false);
         } else {

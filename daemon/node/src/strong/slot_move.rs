@@ -77,7 +77,7 @@ async fn drive_table(context: &StrongPath, configuration: Arc<Configuration>, pr
         };
         outputs = tokio::select! {
             biased;
-            response = line.answers.recv() => match response {
+            response = line.responses.recv() => match response {
                 Some(response) => mover.answer(response),
                 None => return false,
             },

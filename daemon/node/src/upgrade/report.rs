@@ -50,3 +50,22 @@ fn blocking_reason(member: &MemberRelease) -> Option<String> {
     };
     Some(format!("node {} in {} {why}", member.node, member.region))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sentence_about(release: Option<&str>, format_max: Option<u32>) -> String {
+        let release = release.map(str::to_owned);
+        let member = MemberRelease { node: "7".to_owned(), region: "eu".to_owned(), release, format: format_max, format_max };
+        of(vec![member], FORMAT_MIN).sentence
+    }
+
+    #[test]
+    fn only_a_member_that_responds_with_a_format_before_0_5_0_must_be_stopped() {
+        assert!(sentence_about(Some("0.4.0"), Some(3)).contains("before 0.5.0"));
+        assert!(sentence_about(Some("older"), None).contains("before 0.5.0"));
+        assert!(sentence_about(Some("0.5.0"), Some(FORMAT_MIN)).contains("runs an older release: upgrade it"));
+        assert!(sentence_about(None, None).contains("is unreachable"));
+    }
+}

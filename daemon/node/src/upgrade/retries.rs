@@ -121,6 +121,6 @@ impl FormatGate {
         let Ok(Outcome::Read(held)) = registers.operate(&register, Proposal::from(ProposalKind::Read)).await else {
             return Err(Refusal::NoQuorum { detail: "could not look up an earlier attempt of the request".into() });
         };
-        Ok(held.is_some_and(|held| nonce.is_none_or(|nonce| held.ring.iter().any(|answered| answered.id.nonce == nonce))))
+        Ok(held.is_some_and(|held| nonce.is_none_or(|nonce| held.ring.iter().any(|write| write.id.nonce == nonce))))
     }
 }

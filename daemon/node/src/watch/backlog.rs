@@ -143,9 +143,9 @@ impl WatchService {
         }
         let is_elsewhere = |noted: &ChangeRecord| !sources.here.contains(ClusterView::slot(ns, noted.key.as_bytes()));
         let mut silent = sources.peers();
-        let mut asked: FuturesUnordered<_> = silent.iter().map(|&peer| self.missed_at(peer, ns, &since)).collect();
+        let mut pending: FuturesUnordered<_> = silent.iter().map(|&peer| self.missed_at(peer, ns, &since)).collect();
         while !sources.are_sufficient(|node| lists.contains_key(&node)) || silent.iter().any(|&peer| self.local.mesh.is_connected(peer)) {
-            let Some((peer, missed)) = asked.next().await else { return Err(Missed) };
+            let Some((peer, missed)) = pending.next().await else { return Err(Missed) };
             silent.remove(&peer);
             if let Some(missed) = missed {
                 lists.insert(peer, missed.into_iter().filter(is_elsewhere).collect());
@@ -157,8 +157,8 @@ impl WatchService {
         }
         let with_undelivered = |noted: ChangeRecord| {
             let mut undelivered = undelivered.remove(&noted.key).unwrap_or_default();
-            let is_told = |(_, at): &(_, &Hlc)| is_covered(&from.cursor, **at, self.local.options.clock.ahead_ms_max);
-            undelivered.after = undelivered.accepted.iter().rfind(is_told).map(|(revision, _)| *revision);
+            let is_delivered = |(_, at): &(_, &Hlc)| is_covered(&from.cursor, **at, self.local.options.clock.ahead_ms_max);
+            undelivered.after = undelivered.accepted.iter().rfind(is_delivered).map(|(revision, _)| *revision);
             (noted, undelivered)
         };
         let missed = last_of_each(lists.into_values());
@@ -179,9 +179,9 @@ impl WatchService {
     async fn missed_at(&self, peer: NodeId, ns: &Namespace, since: &Since) -> (NodeId, WatchMissed) {
         let body = wire::encode(&WatchRequest { ns: ns.clone(), since: Some(since.clone()) });
         let deadline = self.local.options.read_deadline;
-        let answer =
+        let response =
             self.local.mesh.ask(peer, Call { service: wire::WATCH, class: Traffic::Foreground, deadline, body, retries: true }).await;
-        (peer, answer.ok().and_then(|bytes| wire::read::<WatchMissed>(&bytes).ok()).flatten())
+        (peer, response.ok().and_then(|bytes| wire::read::<WatchMissed>(&bytes).ok()).flatten())
     }
 
     /// Moves a strong cursor back by the write deadline plus the clock skew. Replicas accept a write at different times, each by its own

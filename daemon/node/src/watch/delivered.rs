@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn each_write_and_each_expiry_is_delivered_once() {
-        let mut told = DeliveredVersions::new(100);
+        let mut delivered = DeliveredVersions::new(100);
         let put = || ChangeKind::Put(Bytes::from_static(b"v"));
         let steps = [
             (shown(1, put()), true),
@@ -108,22 +108,22 @@ mod tests {
             (shown(4, ChangeKind::Delete), true),
         ];
         for (n, (shown, is_new)) in steps.into_iter().enumerate() {
-            assert_eq!(told.record(&key("a"), &shown), is_new, "step {n}");
+            assert_eq!(delivered.record(&key("a"), &shown), is_new, "step {n}");
         }
         assert!(
-            told.has(&key("a"), revision_version(4))
-                && !told.has(&key("a"), revision_version(5))
-                && !told.has(&key("b"), revision_version(0))
+            delivered.has(&key("a"), revision_version(4))
+                && !delivered.has(&key("a"), revision_version(5))
+                && !delivered.has(&key("b"), revision_version(0))
         );
     }
 
     #[test]
     fn the_map_is_bounded_and_keeps_the_latest_key() {
-        let mut told = DeliveredVersions::new(10);
+        let mut delivered = DeliveredVersions::new(10);
         for n in 0..1_000 {
-            told.record(&key(&n.to_string()), &shown(1, ChangeKind::Delete));
-            assert!(told.newer.len() + told.older.len() <= 10);
-            assert!(told.has(&key(&n.to_string()), revision_version(1)));
+            delivered.record(&key(&n.to_string()), &shown(1, ChangeKind::Delete));
+            assert!(delivered.newer.len() + delivered.older.len() <= 10);
+            assert!(delivered.has(&key(&n.to_string()), revision_version(1)));
         }
     }
 }

@@ -64,7 +64,7 @@ impl UndeliveredWrites {
     }
 
     fn first(&self, shown: Revision) -> Revision {
-        self.after.map(|told| Revision(told.0 + 1)).or(self.accepted.keys().next().copied()).unwrap_or(shown)
+        self.after.map(|delivered| Revision(delivered.0 + 1)).or(self.accepted.keys().next().copied()).unwrap_or(shown)
     }
 
     /// The undelivered writes before `shown`, and the steps of those and of `shown`, in order.
@@ -108,32 +108,32 @@ impl WatchService {
         undelivered: &UndeliveredWrites,
     ) -> Vec<EarlierWrite> {
         let passed = undelivered.earlier(envelope, shown, Hlc::at(self.local.now()), self.local.options.strong.ring);
-        let (mut ask, mut found) =
+        let (mut request, mut found) =
             (JournalRequest { key, revisions: passed.iter().map(|write| write.revision).collect() }, BTreeMap::new());
         for pause_ms in PAUSES_MS {
-            found.extend(self.strong_path.journal.find(&ask));
-            ask.revisions.retain(|revision| !found.contains_key(revision));
-            if ask.revisions.is_empty() {
+            found.extend(self.strong_path.journal.find(&request));
+            request.revisions.retain(|revision| !found.contains_key(revision));
+            if request.revisions.is_empty() {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
             let in_reach = self.local.others().into_iter().filter(|&peer| self.strong_path.strong.round_trip_micros(peer).is_some());
-            let mut answers: FuturesUnordered<_> = in_reach.map(|peer| self.journal_of(peer, &ask)).collect();
+            let mut pending: FuturesUnordered<_> = in_reach.map(|peer| self.journal_of(peer, &request)).collect();
             while found.len() < passed.len()
-                && let Some(answer) = answers.next().await
+                && let Some(response) = pending.next().await
             {
-                found.extend(answer.unwrap_or_default());
+                found.extend(response.unwrap_or_default());
             }
         }
         passed.into_iter().map(|earlier| EarlierWrite { write: found.remove(&earlier.revision), ..earlier }).collect()
     }
 
-    async fn journal_of(&self, peer: NodeId, ask: &JournalRequest) -> Option<Vec<(Revision, ChosenWrite)>> {
+    async fn journal_of(&self, peer: NodeId, request: &JournalRequest) -> Option<Vec<(Revision, ChosenWrite)>> {
         let call = Call {
             service: wire::JOURNAL,
             class: Traffic::Foreground,
             deadline: self.strong_path.strong.deadline(),
-            body: wire::encode(ask),
+            body: wire::encode(request),
             retries: false,
         };
         wire::read(&self.local.mesh.ask(peer, call).await.ok()?).ok()

@@ -227,9 +227,9 @@ impl WatchService {
 
 /// Subscribes the strong change log to the acceptor's accepts.
 pub(crate) fn observe(context: &Arc<WatchService>) {
-    let told = Arc::downgrade(context);
+    let weak = Arc::downgrade(context);
     context.strong_path.strong.on_accepted(Box::new(move |key, revision| {
-        if let Some(context) = told.upgrade() {
+        if let Some(context) = weak.upgrade() {
             context.watches.strong.record_accepted(key, revision, &context.local.environment.wall);
         }
     }));

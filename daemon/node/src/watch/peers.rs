@@ -52,14 +52,14 @@ impl Drop for HubPeer {
 /// All streams of a hub.
 pub(super) struct HubPeers {
     peers: BTreeMap<NodeId, HubPeer>,
-    tell: mpsc::Sender<(NodeId, PeerEvent)>,
+    sender: mpsc::Sender<(NodeId, PeerEvent)>,
     heard: mpsc::Receiver<(NodeId, PeerEvent)>,
 }
 
 impl HubPeers {
     pub(super) fn new() -> Self {
-        let (tell, heard) = mpsc::channel(QUEUE);
-        Self { peers: BTreeMap::new(), tell, heard }
+        let (sender, heard) = mpsc::channel(QUEUE);
+        Self { peers: BTreeMap::new(), sender, heard }
     }
 
     /// Follows exactly the peers in `wanted`.
@@ -67,7 +67,7 @@ impl HubPeers {
         self.peers.retain(|node, _| wanted.contains(node));
         for &node in wanted {
             self.peers.entry(node).or_insert_with(|| {
-                let task = tokio::spawn(follow(Arc::clone(context), ns.clone(), node, self.tell.clone()));
+                let task = tokio::spawn(follow(Arc::clone(context), ns.clone(), node, self.sender.clone()));
                 HubPeer { task, is_up: false, whole_since: None, broke_at: None, coverage: Coverage::default() }
             });
         }
@@ -128,14 +128,14 @@ impl HubPeers {
 }
 
 /// Keeps a stream from a peer open until the hub drops it.
-async fn follow(context: Arc<WatchService>, ns: Namespace, peer: NodeId, tell: mpsc::Sender<(NodeId, PeerEvent)>) {
+async fn follow(context: Arc<WatchService>, ns: Namespace, peer: NodeId, sender: mpsc::Sender<(NodeId, PeerEvent)>) {
     let mut backoff = context.local.options.resend_pauses();
     let mut since = None;
     loop {
         let began = Instant::now();
-        let reason = read_stream(&context, &ns, peer, &tell, &mut since).await;
+        let reason = read_stream(&context, &ns, peer, &sender, &mut since).await;
         tracing::debug!(%ns, %peer, %reason, "a peer's change stream broke; reconnecting");
-        if tell.send((peer, PeerEvent::Broken)).await.is_err() {
+        if sender.send((peer, PeerEvent::Broken)).await.is_err() {
             return;
         }
         let pause = backoff.after_stream(began.elapsed());
@@ -148,7 +148,7 @@ async fn read_stream(
     context: &WatchService,
     ns: &Namespace,
     peer: NodeId,
-    tell: &mpsc::Sender<(NodeId, PeerEvent)>,
+    sender: &mpsc::Sender<(NodeId, PeerEvent)>,
     since: &mut Option<Since>,
 ) -> String {
     let (mut out, frames) = match context.local.mesh.open(peer, wire::WATCH, Traffic::Foreground).await {
@@ -177,7 +177,7 @@ async fn read_stream(
             }
             Err(reason) => return reason.to_string(),
         };
-        if tell.send((peer, heard)).await.is_err() {
+        if sender.send((peer, heard)).await.is_err() {
             return "the hub has ended".to_owned();
         }
     }

@@ -46,7 +46,7 @@ pub(super) struct ReadResult {
 pub(super) struct HubReads {
     wanted: BTreeMap<Key, KeyRead>,
     waiting: VecDeque<Key>,
-    asked: FuturesUnordered<BoxFuture<'static, ReadResult>>,
+    in_flight: FuturesUnordered<BoxFuture<'static, ReadResult>>,
     turn: u64,
 }
 
@@ -81,7 +81,7 @@ impl HubReads {
         seen_elsewhere: &Arc<Session>,
         delivered: &DeliveredVersions,
     ) {
-        while self.asked.len() < READS_MAX
+        while self.in_flight.len() < READS_MAX
             && let Some(key) = self.waiting.pop_front()
         {
             let Some(wanted) = self.wanted.get_mut(&key) else { continue };
@@ -91,7 +91,7 @@ impl HubReads {
                 ..std::mem::take(&mut wanted.undelivered)
             };
             let (context, ns, noted, seen_elsewhere) = (Arc::clone(context), ns.clone(), wanted.noted.clone(), Arc::clone(seen_elsewhere));
-            self.asked.push(Box::pin(async move {
+            self.in_flight.push(Box::pin(async move {
                 let shown = context.read_state(ns, noted, undelivered, Arc::clone(&seen_elsewhere)).await.unwrap_or_default();
                 ReadResult { key, seen_elsewhere, shown }
             }));
@@ -100,10 +100,10 @@ impl HubReads {
 
     /// The next finished read. Never resolves if none is in flight.
     pub(super) async fn next(&mut self) -> ReadResult {
-        if self.asked.is_empty() {
+        if self.in_flight.is_empty() {
             return std::future::pending().await;
         }
-        match self.asked.next().await {
+        match self.in_flight.next().await {
             Some(found) => found,
             None => std::future::pending().await,
         }

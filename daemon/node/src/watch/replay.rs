@@ -88,11 +88,12 @@ impl ReplayState {
     /// How many of the earlier writes the watcher is known to have.
     fn first_undelivered(&self, key: &Key, shown: &ObservedState) -> usize {
         let has = |revision: u64, version| self.from.lone.has_revision(key, revision) || self.delivered.has(key, version);
-        let is_told = |earlier: &EarlierWrite| has(earlier.revision.0, earlier.version) || is_covered(&self.from, earlier.at, self.skew_ms);
+        let is_delivered =
+            |earlier: &EarlierWrite| has(earlier.revision.0, earlier.version) || is_covered(&self.from, earlier.at, self.skew_ms);
         if has(shown.version.hlc.0, shown.version) {
             shown.earlier.len()
         } else {
-            shown.earlier.iter().rposition(is_told).map_or(0, |last| last + 1)
+            shown.earlier.iter().rposition(is_delivered).map_or(0, |last| last + 1)
         }
     }
 

@@ -69,19 +69,19 @@ impl WatchService {
 
     /// Streams changes to a remote hub until the stream ends.
     pub(crate) async fn serve_change_stream(self: Arc<Self>, peer: PeerIdentity, channel: Channel) {
-        let (out, asked) = channel.split();
-        let mut asked = FrameQueue::of(asked);
-        let first = tokio::time::timeout(self.local.options.read_deadline, asked.next()).await;
+        let (out, incoming) = channel.split();
+        let mut incoming = FrameQueue::of(incoming);
+        let first = tokio::time::timeout(self.local.options.read_deadline, incoming.next()).await;
         let Ok(Some(Ok(bytes))) = first else { return };
-        let Ok(ask) = wire::read::<WatchRequest>(&bytes) else {
+        let Ok(request) = wire::read::<WatchRequest>(&bytes) else {
             tracing::warn!(peer = %peer.node, region = %peer.region, "invalid first frame on a change stream");
             return;
         };
-        let Some((log, is_strong)) = self.log_of(&ask.ns) else { return };
-        let _deadlines = self.follow_deadlines(&ask.ns);
-        let mut stream = HubStream { context: &self, log, is_strong, ns: ask.ns, place: log.head(), out };
-        if stream.begin(ask.since).await.is_ok() {
-            stream.run(asked).await;
+        let Some((log, is_strong)) = self.log_of(&request.ns) else { return };
+        let _deadlines = self.follow_deadlines(&request.ns);
+        let mut stream = HubStream { context: &self, log, is_strong, ns: request.ns, place: log.head(), out };
+        if stream.begin(request.since).await.is_ok() {
+            stream.run(incoming).await;
         }
     }
 }
@@ -108,20 +108,20 @@ impl HubStream<'_> {
         Ok(())
     }
 
-    async fn run(&mut self, mut asked: FrameQueue) {
+    async fn run(&mut self, mut incoming: FrameQueue) {
         let (mut noted, mut stopping) = (self.log.subscribe(), self.context.local.stopping());
         let mut beat = interval(self.context.local.options.heartbeat);
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let told = tokio::select! {
+            let sent = tokio::select! {
                 biased;
                 () = stopped(&mut stopping) => return,
                 // The hub sends nothing after its request, so this means that the stream has ended.
-                _ = asked.next() => return,
+                _ = incoming.next() => return,
                 _ = beat.tick() => self.beat().await,
                 _ = noted.changed() => self.send_changes().await,
             };
-            if told.is_err() {
+            if sent.is_err() {
                 return;
             }
         }
@@ -155,7 +155,7 @@ impl HubStream<'_> {
         self.send(&WatchMessage::Heard(since)).await
     }
 
-    async fn send(&mut self, told: &WatchMessage) -> Result<(), ExchangeError> {
-        self.out.send(wire::encode(told)).await.map_err(ExchangeError::from)
+    async fn send(&mut self, message: &WatchMessage) -> Result<(), ExchangeError> {
+        self.out.send(wire::encode(message)).await.map_err(ExchangeError::from)
     }
 }

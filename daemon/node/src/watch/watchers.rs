@@ -94,11 +94,11 @@ impl HubWatchers {
             if watcher.doubt.take_if(|from| from.may_know_later(event.key(), event.version(), is_doubtful)).is_some() {
                 return watcher.out.gap(DOUBT.into(), Arc::clone(event.cursor()));
             }
-            let told = watcher.out.tell(event, watcher.behind.is_none());
+            let outcome = watcher.out.tell(event, watcher.behind.is_none());
             if let Some(from) = &watcher.behind {
                 watcher.out.beat(Some(again(from)));
             }
-            told
+            outcome
         })
     }
 
@@ -120,14 +120,14 @@ impl HubWatchers {
         self.by_prefix.get_mut(prefix)?.iter_mut().find(|watcher| watcher.number == number)
     }
 
-    fn each_of(&mut self, key: &[u8], mut tell: impl FnMut(&mut HubWatcher) -> QueueOutcome) -> u64 {
+    fn each_of(&mut self, key: &[u8], mut deliver: impl FnMut(&mut HubWatcher) -> QueueOutcome) -> u64 {
         let mut overflowed = 0;
         let mut is_gone = false;
         for &length in self.lengths.keys().take_while(|&&length| length <= key.len()) {
             for watcher in self.by_prefix.get_mut(&key[..length]).into_iter().flatten() {
-                let told = tell(watcher);
-                overflowed += u64::from(told == QueueOutcome::Overflowed);
-                is_gone |= told == QueueOutcome::Gone;
+                let outcome = deliver(watcher);
+                overflowed += u64::from(outcome == QueueOutcome::Overflowed);
+                is_gone |= outcome == QueueOutcome::Gone;
             }
         }
         if is_gone {
@@ -272,11 +272,11 @@ mod tests {
     fn each_watcher_gets_one_heartbeat_per_cycle() {
         let mut watchers = HubWatchers::default();
         let mut news: Vec<_> = (0..10).map(|_| watch(&mut watchers, "").1).collect();
-        let mut told = |turn| {
+        let mut delivered = |turn| {
             watchers.beat(turn, 4, &"c".into());
             news.iter_mut().filter_map(|news| news.next().now_or_never()).count()
         };
-        let counts: Vec<usize> = (0..4).map(&mut told).collect();
+        let counts: Vec<usize> = (0..4).map(&mut delivered).collect();
         assert!(counts.iter().all(|&count| count >= 2) && counts.iter().sum::<usize>() == 10, "{counts:?}");
     }
 }

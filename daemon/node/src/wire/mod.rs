@@ -82,7 +82,7 @@ pub(crate) const FILE_LEVEL: ServiceId = ServiceId(47);
 pub(crate) const CERTIFICATES: ServiceId = ServiceId(48);
 /// Watermarks of members without a stream (E14). The request is a [`WatermarkRequest`], and the response an optional [`WatermarkReport`].
 pub(crate) const WATERMARKS: ServiceId = ServiceId(49);
-/// Calls for Redis commands, since cluster format 3. Before format 8, also the stream of published messages.
+/// Calls for Redis commands. Before format 8, also the stream of published messages.
 pub(crate) const REDIS: ServiceId = ServiceId(50);
 /// The versions of a cache's recent entries. Only release 0.5.0 calls it.
 pub(crate) const REVALIDATE: ServiceId = ServiceId(51);
@@ -90,9 +90,9 @@ pub(crate) const REVALIDATE: ServiceId = ServiceId(51);
 pub(crate) const CLOCK: ServiceId = ServiceId(52);
 /// The number of a cache's keys in some slots.
 pub(crate) const COUNT: ServiceId = ServiceId(53);
-/// The same for the keys with a TTL. Releases before cluster format 7 refuse it.
+/// The same for the keys with a TTL.
 pub(crate) const COUNT_EXPIRING: ServiceId = ServiceId(55);
-/// The stream on which a daemon reports how many subscribers its Redis channels have. Since cluster format 7.
+/// The stream on which a daemon reports how many subscribers its Redis channels have.
 pub(crate) const SUBSCRIPTIONS: ServiceId = ServiceId(56);
 /// A member requests its next HTTPS certificate: the names and a public key. The response is a PEM chain. Since cluster format 8.
 pub(crate) const RENEW_HTTPS: ServiceId = ServiceId(57);
@@ -181,7 +181,7 @@ pub(crate) enum ReplicationMessage {
         /// Whether this piece completes the batch.
         is_last: bool,
     },
-    /// A batch as one zstd frame. Since cluster format 6.
+    /// A batch as one zstd frame.
     Compressed {
         /// The length of the encoded batch.
         length: u64,
@@ -221,7 +221,7 @@ pub(crate) enum ItemBody {
         causes: Option<Arc<Causes>>,
     },
     /// The sender does not have the contents of an evictable write. The receiver evicts the key, unless it has that write or a later
-    /// plain one (C11). Since cluster format 4.
+    /// plain one (C11).
     Invalidate {
         /// The writer.
         node: NodeId,
@@ -300,7 +300,6 @@ pub(crate) enum ReplicationResponse {
         through: Sequence,
     },
     /// Like `Acknowledged`, but the store had no space for the batch's durable writes, other than deletes. The replica lapses (C7).
-    /// Since cluster format 4.
     Skipped {
         /// The last operation covered.
         through: Sequence,

@@ -23,11 +23,11 @@
 //! - **U7** A miss only goes to a daemon that ranks higher for the key, so daemons never wait for each other in a cycle.
 //! - **U8** The journal is written in the same commit as the vector, so a restarted daemon can still name the purges that it reports.
 //!
-//! Heartbeats and pushes go through the *relays* of each region, and the *voters* stand for all caches. By default every cache is both
+//! Heartbeats and pushes go through the *relays* of each region, and the *grantors* stand for all caches. By default every cache is both
 //! (see `topology`).
 //!
-//! - **U9** A cache gets its lease from a majority of the voters, or from one cache, for no longer than that cache's own.
-//! - **U10** A purge is settled only when a majority of the voters also have it on disk.
+//! - **U9** A cache gets its lease from a majority of the grantors, or from one cache, for no longer than that cache's own.
+//! - **U10** A purge is settled only when a majority of the grantors also have it on disk.
 //!
 //! Leases rely on monotonic clocks whose rates differ by less than 5 %. They do not use wall clocks.
 

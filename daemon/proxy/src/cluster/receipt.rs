@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::sync::lease_expiry;
-use super::topology::voters;
+use super::topology::grantors;
 use super::wire::{FlushReport, PurgeEntry};
 use super::{CacheCluster, SyncState};
 use crate::cache::{PurgeBatch, PurgeEpoch};
@@ -76,9 +76,9 @@ pub struct PurgeProgress {
     accepted_at: Instant,
     /// The region of each cache.
     caches: BTreeMap<NodeId, Arc<str>>,
-    /// The voters (U10), and how many there may be.
-    voters: BTreeSet<NodeId>,
-    voters_max: usize,
+    /// The grantors (U10), and how many there may be.
+    grantors: BTreeSet<NodeId>,
+    grantors_max: usize,
     incoming: mpsc::UnboundedReceiver<PurgeEvent>,
     /// The daemons that have confirmed, and those of the caches that have it on disk.
     confirmed: BTreeSet<NodeId>,
@@ -137,8 +137,8 @@ impl CacheCluster {
             epoch,
             accepted_at,
             caches,
-            voters: state.topology.voters.clone(),
-            voters_max: state.topology.limits.voters,
+            grantors: state.topology.grantors.clone(),
+            grantors_max: state.topology.limits.grantors,
             incoming,
             confirmed: BTreeSet::new(),
             kept: BTreeSet::new(),
@@ -207,8 +207,8 @@ impl PurgeProgress {
         }
         // A lease that it seems to hold is still awaited, because it may have restarted with a cache.
         let name = self.caches.remove(&node)?;
-        if self.voters.contains(&node) {
-            self.voters = voters(self.caches.iter().map(|(node, region)| (*node, region)), self.voters_max);
+        if self.grantors.contains(&node) {
+            self.grantors = grantors(self.caches.iter().map(|(node, region)| (*node, region)), self.grantors_max);
         }
         self.regions.get_mut(&name)?.daemons -= 1;
         self.regions.retain(|_, region| region.daemons > 0);
@@ -232,8 +232,9 @@ impl PurgeProgress {
 
     /// When the purge settles (U5, U10). `None` until this daemon and a majority have it on disk.
     fn settles_at(&self) -> Option<Instant> {
-        let has_voters = self.voters.intersection(&self.kept).count() > self.voters.len() / 2 || PlantedBug::VotersNotAwaited.is_planted();
-        let has_majority = has_voters && self.kept.len() > self.caches.len() / 2 && self.kept.contains(&self.cluster.me.node);
+        let has_grantors =
+            self.grantors.intersection(&self.kept).count() > self.grantors.len() / 2 || PlantedBug::GrantorsNotAwaited.is_planted();
+        let has_majority = has_grantors && self.kept.len() > self.caches.len() / 2 && self.kept.contains(&self.cluster.me.node);
         let open = self.open_leases.values().filter(|_| !PlantedBug::LeasesNotAwaited.is_planted());
         has_majority.then(|| open.copied().max().unwrap_or(self.accepted_at))
     }

@@ -85,14 +85,14 @@ impl CacheCluster {
 
     /// Recomputes the lease from the latest heartbeats (U4, U9).
     pub(super) fn renew_lease(&self, state: &SyncState) {
-        let voters = &state.topology.voters;
-        let is_voter = voters.contains(&self.me.node);
-        let mut synced: Vec<_> = voters.iter().filter_map(|voter| state.others.get(voter)).map(|other| other.synced_at).collect();
+        let grantors = &state.topology.grantors;
+        let is_grantor = grantors.contains(&self.me.node);
+        let mut synced: Vec<_> = grantors.iter().filter_map(|grantor| state.others.get(grantor)).map(|other| other.synced_at).collect();
         synced.sort_unstable();
         let micros = |at: Instant| (at - self.started).as_micros() as u64;
         let end = |from: Instant| micros(from + self.options.lease);
         let held = self.lease_micros.load(Ordering::Acquire).min(end(Instant::now()));
-        let lease = match synced.get(synced.len().saturating_sub(usize::from(!is_voter)) / 2) {
+        let lease = match synced.get(synced.len().saturating_sub(usize::from(!is_grantor)) / 2) {
             _ if !state.is_member => held,
             None => u64::MAX,
             Some(majority) => majority.map_or(0, end).max(state.relayed_lease.map_or(0, micros)).max(held),

@@ -11,8 +11,8 @@ use super::{CacheMember, ClusterOptions};
 /// All that the `mesh` setting changes for purges.
 #[derive(Debug)]
 pub(super) struct RoleLimits {
-    /// The most voters.
-    pub(super) voters: usize,
+    /// The most grantors.
+    pub(super) grantors: usize,
     /// The most relays in a region.
     relays: usize,
     /// Purges that arrive within this time after a push are batched into the next one.
@@ -22,11 +22,11 @@ pub(super) struct RoleLimits {
 }
 
 impl RoleLimits {
-    const FULL: Self = Self { voters: usize::MAX, relays: usize::MAX, push_pause: Duration::from_millis(3), renewals: u32::MAX };
+    const FULL: Self = Self { grantors: usize::MAX, relays: usize::MAX, push_pause: Duration::from_millis(3), renewals: u32::MAX };
 
     const SPARSE: Self = Self {
-        // An even number, so two majorities overlap even if one of them is from before a voter was replaced.
-        voters: 12,
+        // An even number, so two majorities overlap even if one of them is from before a grantor was replaced.
+        grantors: 12,
         // A push goes through both, so that it does not wait for a lost packet or a dead relay.
         relays: 2,
         // Each push is many calls for the relays.
@@ -51,7 +51,7 @@ impl RoleLimits {
 pub(super) struct CacheTopology {
     pub(super) limits: &'static RoleLimits,
     /// The same on every daemon with the same members.
-    pub(super) voters: BTreeSet<NodeId>,
+    pub(super) grantors: BTreeSet<NodeId>,
     /// The reachable caches with the lowest ids in each region. Daemons may disagree about them, which costs only time.
     pub(super) relays: BTreeMap<Arc<str>, Vec<NodeId>>,
     /// The regions with a reachable cache that is no relay.
@@ -60,11 +60,11 @@ pub(super) struct CacheTopology {
     heartbeats: BTreeSet<NodeId>,
 }
 
-/// The voters among the caches: the lowest id of each region, then the second lowest, and so on.
+/// The grantors among the caches: the lowest id of each region, then the second lowest, and so on.
 ///
-/// A daemon may list members that turn out to have no cache. They take seats and never vote, and all other voters on its list are voters
+/// A daemon may list members that turn out to have no cache. They take seats and never grant, and all other grantors on its list are grantors
 /// for everyone. Its majority is therefore a true one.
-pub(super) fn voters<'a>(caches: impl Iterator<Item = (NodeId, &'a Arc<str>)>, count_max: usize) -> BTreeSet<NodeId> {
+pub(super) fn grantors<'a>(caches: impl Iterator<Item = (NodeId, &'a Arc<str>)>, count_max: usize) -> BTreeSet<NodeId> {
     let mut regions: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
     caches.for_each(|(node, region)| regions.entry(region).or_default().push(node));
     regions.values_mut().for_each(|nodes| nodes.sort_unstable());
@@ -77,7 +77,7 @@ impl CacheTopology {
     pub(super) fn of<'a>(limits: &'static RoleLimits, me: &'a CacheMember, others: impl Iterator<Item = (&'a CacheMember, bool)>) -> Self {
         let mut caches: Vec<_> = others.chain([(me, true)]).collect();
         caches.sort_by_key(|(cache, _)| cache.node);
-        let voters = voters(caches.iter().map(|(cache, _)| (cache.node, &cache.region)), limits.voters);
+        let grantors = grantors(caches.iter().map(|(cache, _)| (cache.node, &cache.region)), limits.grantors);
         let mut relayed_regions = BTreeSet::new();
         let mut relays: BTreeMap<Arc<str>, Vec<NodeId>> = BTreeMap::new();
         for (cache, _) in caches.iter().filter(|(_, is_reachable)| *is_reachable) {
@@ -90,8 +90,8 @@ impl CacheTopology {
         }
         let own_relays = relays.get(&me.region).map_or(&[][..], Vec::as_slice);
         let is_relay = own_relays.contains(&me.node);
-        let heartbeats = if is_relay { voters.clone() } else { own_relays.iter().copied().collect() };
-        Self { limits, voters, relays, relayed_regions, is_relay, heartbeats }
+        let heartbeats = if is_relay { grantors.clone() } else { own_relays.iter().copied().collect() };
+        Self { limits, grantors, relays, relayed_regions, is_relay, heartbeats }
     }
 
     /// Whether this cache calls the caches of `region` itself, because they are all relays and so is it.
@@ -99,7 +99,7 @@ impl CacheTopology {
         self.is_relay && !self.relayed_regions.contains(region)
     }
 
-    /// Whether this cache sends heartbeats to `node`: a relay to the voters, and any other cache to its region's relays.
+    /// Whether this cache sends heartbeats to `node`: a relay to the grantors, and any other cache to its region's relays.
     pub(super) fn gets_heartbeats(&self, node: NodeId) -> bool {
         self.heartbeats.contains(&node)
     }
@@ -111,26 +111,26 @@ mod tests {
 
     use super::*;
 
-    fn voters_of(caches: &BTreeMap<u8, u8>) -> BTreeSet<NodeId> {
+    fn grantors_of(caches: &BTreeMap<u8, u8>) -> BTreeSet<NodeId> {
         let regions: Vec<Arc<str>> = caches.values().map(|region| region.to_string().into()).collect();
-        voters(caches.keys().map(|node| NodeId((*node).into())).zip(&regions), RoleLimits::SPARSE.voters)
+        grantors(caches.keys().map(|node| NodeId((*node).into())).zip(&regions), RoleLimits::SPARSE.grantors)
     }
 
     proptest! {
         #[test]
-        fn u10_majorities_of_the_voters_before_and_after_one_member_joins_overlap(
+        fn u10_majorities_of_the_grantors_before_and_after_one_member_joins_overlap(
             caches in proptest::collection::btree_map(1..=255u8, 0..20u8, 1..60), region in 0..20u8,
         ) {
             let mut grown = caches.clone();
             grown.insert(0, region);
-            let (before, after) = (voters_of(&caches), voters_of(&grown));
+            let (before, after) = (grantors_of(&caches), grantors_of(&grown));
             prop_assert!(before.len() / 2 + 1 + after.len() / 2 + 1 > before.union(&after).count());
         }
 
         #[test]
-        fn u10_a_member_without_a_cache_makes_no_other_a_voter(caches in proptest::collection::btree_map(any::<u8>(), 0..6u8, 1..60)) {
+        fn u10_a_member_without_a_cache_makes_no_other_a_grantor(caches in proptest::collection::btree_map(any::<u8>(), 0..6u8, 1..60)) {
             let real: BTreeMap<u8, u8> = caches.iter().filter(|(node, _)| *node % 3 != 0).map(|(node, region)| (*node, *region)).collect();
-            prop_assert!(voters_of(&caches).iter().all(|voter| voter.0 % 3 == 0 || voters_of(&real).contains(voter)));
+            prop_assert!(grantors_of(&caches).iter().all(|grantor| grantor.0 % 3 == 0 || grantors_of(&real).contains(grantor)));
         }
     }
 }

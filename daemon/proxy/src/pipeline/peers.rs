@@ -158,8 +158,7 @@ impl Pipeline {
     /// Invalidates a request's URL here, and at the other daemons with the next heartbeat.
     pub(super) fn invalidate_everywhere(&self, request: &RoutedRequest) {
         if self.cluster.get().is_some() {
-            // Daemons of release 0.3.0 remove exactly this key. Later ones use only its URL.
-            self.announce_change(&request.key.legacy(request.names_scheme()));
+            self.announce_change(&request.key);
         }
         self.storage.invalidate(&request.key, request.origin.has_key_parts);
     }

@@ -149,7 +149,7 @@ impl Pipeline {
             Some(Unfit::Refusing | Unfit::NoDenyList) => true,
             // Peers that do not respond take longer than the lease.
             Some(Unfit::NoOrigin) => self.is_partitioned() || self.query_peers(&host).await.contains(&Some(true)) || self.is_partitioned(),
-            // A daemon of an earlier release does not respond.
+            // A peer that does not respond may still serve clients.
             Some(Unfit::Draining) => self.query_peers(&host).await.iter().any(|is_fit| *is_fit != Some(false)),
             Some(Unfit::NoCertificate) => self.query_peers(&host).await.contains(&Some(true)),
         };

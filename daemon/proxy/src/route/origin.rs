@@ -69,8 +69,7 @@ enum StatusRange {
     Class(u16),
 }
 
-/// The hash that a daemon and its home compare. It differs from that of 0.4.0, which has a home for each slice: requests between the two
-/// releases could go in a circle.
+/// The hash that a daemon and its home compare. With different settings, a request could go in a circle between them.
 fn settings_hash(site: &Site, rules: &SiteRules) -> u64 {
     let mut without_lines = site.clone();
     without_lines.rules.iter_mut().for_each(|rule| rule.line = None);

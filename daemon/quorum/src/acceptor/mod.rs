@@ -138,8 +138,8 @@ impl<T> Acceptor<T> {
         if !decision.is_volatile {
             rows.extend(decision.rows);
         }
-        let answer = Answer { from: self.me, tag: request.tag, told: decision.response };
-        let answers = self.hold(seen, to, answer);
+        let response = Answer { from: self.me, tag: request.tag, told: decision.response };
+        let answers = self.hold(seen, to, response);
         Effects { place: own.or(adopted), rows, answers, unlearned: None }
     }
 
@@ -150,9 +150,9 @@ impl<T> Acceptor<T> {
     }
 
     /// Holds a response until `until` is synced, or returns it if it need not wait.
-    fn hold(&mut self, until: Option<WriteSequence>, to: T, answer: Answer) -> Vec<(T, Answer)> {
-        let Some(until) = until else { return vec![(to, answer)] };
-        self.held.entry(until).or_default().push((to, answer));
+    fn hold(&mut self, until: Option<WriteSequence>, to: T, response: Answer) -> Vec<(T, Answer)> {
+        let Some(until) = until else { return vec![(to, response)] };
+        self.held.entry(until).or_default().push((to, response));
         self.held_count += 1;
         Vec::new()
     }
@@ -173,12 +173,12 @@ impl<T> Acceptor<T> {
     /// Reports that the disk has synced everything up to `through`. Returns the responses that may be sent as a result.
     pub fn synced(&mut self, through: WriteSequence) -> Vec<(T, Answer)> {
         self.staged.synced(through);
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         while self.held.first_key_value().is_some_and(|(sequence, _)| *sequence <= through) {
-            answers.extend(self.held.pop_first().into_iter().flat_map(|(_, answers)| answers));
+            responses.extend(self.held.pop_first().into_iter().flat_map(|(_, responses)| responses));
         }
-        self.held_count -= answers.len();
-        answers
+        self.held_count -= responses.len();
+        responses
     }
 
     /// Reports a failed sync. The state on disk is unknown, so the acceptor is dropped with its held responses, and the process must exit

@@ -420,22 +420,22 @@ impl Proposer {
     }
 
     /// Handles an acceptor's response.
-    pub fn answer(&mut self, now: WallMicros, answer: Answer) -> Vec<Output> {
+    pub fn answer(&mut self, now: WallMicros, response: Answer) -> Vec<Output> {
         let mut out = Vec::new();
-        let (tag, from) = (answer.tag, answer.from);
-        if let AcceptorResponse::Refused(nack) = &answer.told {
+        let (tag, from) = (response.tag, response.from);
+        if let AcceptorResponse::Refused(nack) = &response.told {
             self.observe_rejection(nack);
         }
         if self.acquiring.contains_key(&tag.round) {
-            self.on_acquire_response(tag, from, answer.told, &mut out);
+            self.on_acquire_response(tag, from, response.told, &mut out);
             return out;
         }
         self.with_round(tag.round, |this, round| {
-            round.observe_size(&answer.told);
+            round.observe_size(&response.told);
             if round.step != tag.step {
                 return true;
             }
-            match answer.told {
+            match response.told {
                 AcceptorResponse::Refused(nack) => this.on_rejection(now, round, from, &nack, &mut out),
                 response => this.on_success(now, round, from, response, &mut out),
             }
@@ -470,7 +470,7 @@ impl Proposer {
         for round in self.rounds.values() {
             let Some(configuration) = self.configuration(round) else { continue };
             let votes = configuration.members().filter(|member| member.node == node).map(|member| configuration.vote_of(member));
-            for (vote, request) in votes.filter(|vote| !round.has_answered(*vote) && !round.refused.has(*vote)).zip(round.request()) {
+            for (vote, request) in votes.filter(|vote| !round.has_responded(*vote) && !round.refused.has(*vote)).zip(round.request()) {
                 Self::send(&configuration, round, vote, &request, &mut out);
             }
         }

@@ -25,8 +25,8 @@ impl Proposer {
         }
         round.enter(RoundStage::Reading { views: AcceptorViews::default() });
         round.count_round_trip(Began::Read);
-        let ask = AcceptorRequest::Read { key: round.key.clone(), known: accepted_ballot(round.own.as_ref()) };
-        self.broadcast(configuration, round, &ask, out)
+        let request = AcceptorRequest::Read { key: round.key.clone(), known: accepted_ballot(round.own.as_ref()) };
+        self.broadcast(configuration, round, &request, out)
     }
 
     /// Handles the timeout of a read that no acceptor rejected. Resends it to the acceptors that have not responded, and stays in the same
@@ -36,8 +36,8 @@ impl Proposer {
         if round.refused != Votes::NOBODY {
             return false;
         }
-        let ask = AcceptorRequest::Read { key: round.key.clone(), known: accepted_ballot(round.own.as_ref()) };
-        Self::send(&configuration, round, configuration.everybody().without(views.answered()), &ask, out);
+        let request = AcceptorRequest::Read { key: round.key.clone(), known: accepted_ballot(round.own.as_ref()) };
+        Self::send(&configuration, round, configuration.everybody().without(views.answered()), &request, out);
         round.count_round_trip(Began::Read);
         self.set_step_timer(round, out);
         true
@@ -71,10 +71,10 @@ impl Proposer {
         match views.best().cloned() {
             best if is_enough => self.end_read(round, best.as_ref(), out),
             Some(record) if is_quorum => {
-                let ask = AcceptorRequest::Accept { key: round.key.clone(), record: record.clone(), next: None };
+                let request = AcceptorRequest::Accept { key: round.key.clone(), record: record.clone(), next: None };
                 round.enter(RoundStage::WritingBack { record, acknowledged: holders });
                 round.count_round_trip(Began::Read);
-                Self::send(configuration, round, configuration.everybody().without(holders), &ask, out);
+                Self::send(configuration, round, configuration.everybody().without(holders), &request, out);
                 self.set_step_timer(round, out);
                 true
             }

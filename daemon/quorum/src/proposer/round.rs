@@ -155,7 +155,7 @@ impl ProposerRound {
     }
 
     /// Whether an acceptor has already responded positively in this step. If so, its rejection is a response to a duplicate message.
-    pub(super) fn has_answered(&self, from: Votes) -> bool {
+    pub(super) fn has_responded(&self, from: Votes) -> bool {
         match &self.stage {
             RoundStage::Waiting => false,
             RoundStage::Preparing { views, .. } | RoundStage::Reading { views } => views.answered.has(from),

@@ -201,13 +201,13 @@ impl Proposer {
         self.seen = self.seen.max(record.ballot.counter).max(record.envelope.revision.0);
         let next = self.fresh_ballot();
         round.bytes = record.envelope.bytes();
-        let ask = AcceptorRequest::Accept { key: round.key.clone(), record: record.clone(), next: Some(next) };
+        let request = AcceptorRequest::Accept { key: round.key.clone(), record: record.clone(), next: Some(next) };
         round.enter(RoundStage::Accepting { record, next, acknowledged: Votes::NOBODY, promised_next: Votes::NOBODY, results });
         round.count_round_trip(began);
         if !self.has_planted_bug(Mutation::ForgetAccepts) {
             round.mark_accept_sent();
         }
-        self.broadcast(configuration, round, &ask, out)
+        self.broadcast(configuration, round, &request, out)
     }
 
     fn on_accepted(
@@ -262,7 +262,7 @@ impl Proposer {
             return true;
         }
         let vote = configuration.vote_of(from);
-        if round.has_answered(vote) {
+        if round.has_responded(vote) {
             return true;
         }
         round.refused |= vote;
@@ -335,10 +335,10 @@ impl Proposer {
         &self,
         configuration: &Configuration,
         round: &ProposerRound,
-        ask: &AcceptorRequest,
+        request: &AcceptorRequest,
         out: &mut Vec<Output>,
     ) -> bool {
-        Self::send(configuration, round, configuration.everybody(), ask, out);
+        Self::send(configuration, round, configuration.everybody(), request, out);
         self.set_step_timer(round, out);
         true
     }

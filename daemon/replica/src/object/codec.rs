@@ -442,7 +442,7 @@ impl RedisObject {
         // Release 0.5.0 has a stub for writes that it has lost. It counts as a delete of them.
         if is_stub && self.base.hlc < decoder.latest.at {
             self.reset_to(super::after(decoder.latest.at));
-            self.note_write(decoder.latest.node, self.base.hlc);
+            self.record_write(decoder.latest.node, self.base.hlc);
         }
         Some(())
     }

@@ -63,7 +63,7 @@ pub fn delete(held: Option<Record>, stamp: &EditStamp) -> Record {
     }
     let dot = Dot::of(stamp.version);
     Record::changed(held, |object| {
-        object.note_write(dot.node, dot.at);
+        object.record_write(dot.node, dot.at);
         object.apply_deletion(&Deletion { latest: Some(dot), received: object.writers().collect() });
         // These members came through a third node, and may have overtaken earlier ones of their writer.
         object.elements.clone().for_each(&mut |item| {

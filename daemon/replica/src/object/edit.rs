@@ -98,7 +98,7 @@ impl RedisObject {
                 }
             }
         }
-        self.note_write(dot.node, dot.at);
+        self.record_write(dot.node, dot.at);
         if stamp.settled > self.settled.max(self.base.hlc) && (self.has_many_removed() || self.elements.removed_count() >= PRUNED_MAX) {
             self.settled = stamp.settled;
             self.elements.prune(self.settled);

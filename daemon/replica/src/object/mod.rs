@@ -172,7 +172,7 @@ impl RedisObject {
         self.writers().find(|(writer, _)| *writer == node).map(|(_, at)| at)
     }
 
-    fn note_write(&mut self, node: NodeId, at: Hlc) {
+    fn record_write(&mut self, node: NodeId, at: Hlc) {
         record_time(&mut self.writers, node, at);
     }
 
@@ -231,7 +231,7 @@ impl RedisObject {
         self.seen_expiry = self.seen_expiry.max(other.seen_expiry);
         self.created = self.created.max(other.created);
         self.counter = self.counter.join(&other.counter);
-        other.writers().for_each(|(node, at)| self.note_write(node, at));
+        other.writers().for_each(|(node, at)| self.record_write(node, at));
         for &(node, at) in &other.evictors {
             record_time(&mut self.evictors, node, at);
         }

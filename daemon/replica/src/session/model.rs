@@ -185,8 +185,8 @@ impl World {
         write.known.iter().for_each(|(&key, &version)| raise(known, key, version));
         match self.bug {
             Bug::NoNoteAtRead => {}
-            Bug::CausesNotInherited => session.note_write(write.version, &Causes::default()),
-            _ => session.note_write(write.version, &write.causes),
+            Bug::CausesNotInherited => session.record_write(write.version, &Causes::default()),
+            _ => session.record_write(write.version, &write.causes),
         }
     }
 

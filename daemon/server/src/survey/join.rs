@@ -88,7 +88,6 @@ impl DaemonSurvey {
         members.truncate(PROBES_MAX);
         let probe = SurveyRequest::Probe { address: request.peer_address };
         let probes = join_all(members.iter().map(|member| self.request_from::<PortProbe>(member.node, probe.clone()))).await;
-        // A member of an earlier release does not probe.
         let failed = members.iter().zip(probes).filter(|(_, probe)| probe.as_ref().is_ok_and(|probe| probe.error.is_some()));
         let mut unreached_from: Vec<String> = failed.map(|(member, _)| member.region.to_string()).collect();
         unreached_from.dedup();

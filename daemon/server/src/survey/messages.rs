@@ -74,7 +74,7 @@ pub struct DaemonReport {
     pub machine: Option<MachineFacts>,
     /// The results of probing the other members' peer ports over UDP.
     pub knocks: Vec<PortProbe>,
-    /// `None` from an older release, and before the daemon has joined.
+    /// `None` before the daemon has joined.
     pub backup: Option<LastBackup>,
     /// How many names get their certificate from ACME.
     pub acme_names: usize,

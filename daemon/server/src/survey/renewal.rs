@@ -38,7 +38,7 @@ impl MemberSigners {
         self.0.iter().filter(|known| **known == state).count()
     }
 
-    /// Why none of them can sign, and what to do. `None` if one can, or might: it runs an older release or has not seen the delegation yet.
+    /// Why none of them can sign, and what to do. `None` if one can, or might: it has not checked yet, or has not seen the delegation.
     pub fn fault(&self) -> Option<&'static str> {
         let is_any = |state| self.0.contains(&state);
         if self.0.is_empty() || [SigningState::Signer, SigningState::Unknown, SigningState::NotDelegated].into_iter().any(is_any) {

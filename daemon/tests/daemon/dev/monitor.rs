@@ -66,7 +66,7 @@ fn a_monitor_token_runs_doctor_and_status_but_sees_no_key() {
 }
 
 #[test]
-fn doctor_warns_of_missing_seeds_and_a_monitor_token_needs_every_member_to_confirm_its_release() {
+fn doctor_warns_of_missing_seeds_and_a_monitor_token_can_be_added_while_a_member_is_down() {
     let scratch = tempfile::tempdir().expect("a directory");
     let dev = Dev::start_with(&scratch.path().join("dev"), &["--set", "emulation.enabled=false"]);
     until_within("doctor names the first daemon alone", TIMEOUT, || {
@@ -76,7 +76,7 @@ fn doctor_warns_of_missing_seeds_and_a_monitor_token_needs_every_member_to_confi
 
     crate::send_signal("-KILL", dev.pids()[2]);
     until_within("it has ended", TIMEOUT, || !is_alive(dev.pids()[2]));
-    let refused = apply_monitor_token(&dev, "unused", scratch.path());
-    let message = String::from_utf8_lossy(&refused.stderr);
-    assert!(!refused.status.success() && message.contains("`monitor`") && message.contains("ap-northeast"), "{refused:?}");
+    let applied = apply_monitor_token(&dev, "unused", scratch.path());
+    let message = String::from_utf8_lossy(&applied.stdout);
+    assert!(applied.status.success() && message.contains("in ap-northeast: it is unreachable"), "{applied:?}");
 }

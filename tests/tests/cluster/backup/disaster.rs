@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tests::clients::request_queue::Attempt;
-use tests::process::{Daemon, ask, regions, until};
+use tests::process::{Daemon, regions, try_request, until};
 
 use crate::backup::support::{command, ends, read, samples, send, try_send, write_samples};
 
@@ -30,7 +30,7 @@ fn transfer(daemon: &Daemon, teller: usize, acknowledged: &AtomicI64, is_over: &
         let body = json!({"then": balances(number).into_iter().enumerate().map(put).collect::<Vec<_>>()}).to_string();
         // A transaction with an idempotency key commits through its record, and one without through its intents (T4).
         let name = teller.is_multiple_of(2).then(|| ("idempotency-key", format!("{teller}-{number}")));
-        let attempt = ask(daemon.http, "POST", "/v1/txn", name.as_slice(), body.as_bytes(), Duration::from_secs(10));
+        let attempt = try_request(daemon.http, "POST", "/v1/txn", name.as_slice(), body.as_bytes(), Duration::from_secs(10));
         let note = |ns| try_send(daemon, "PUT", &format!("kv/{ns}/note/{teller}"), &json!(number)).is_some();
         if matches!(attempt, Attempt::Answered(response) if response.status == 200) && note("bank") && note("thin") {
             acknowledged.store(number, SeqCst);
@@ -110,7 +110,13 @@ fn b1_to_b4_a_bank_that_was_backed_up_under_load_survives_the_loss_of_all_region
     }
     let new_token = token(&new[2]);
     assert!(new_token > old_token + 1_000_000, "B4: {new_token} after {old_token}");
-    let fenced =
-        ask(new[1].http, "PUT", "/v1/kv/bank/0/0", &[("isochrone-fence", format!("vault={new_token}"))], b"0", Duration::from_secs(10));
+    let fenced = try_request(
+        new[1].http,
+        "PUT",
+        "/v1/kv/bank/0/0",
+        &[("isochrone-fence", format!("vault={new_token}"))],
+        b"0",
+        Duration::from_secs(10),
+    );
     assert!(matches!(fenced, Attempt::Answered(response) if response.status.is_success()));
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tests::clients::request_queue::Attempt;
-use tests::process::{Authority, Daemon, Spec, ask, binary};
+use tests::process::{Authority, Daemon, Spec, binary, try_request};
 
 pub(crate) fn lone() -> Daemon {
     Daemon::ready(&Authority::new(), &Spec::new("here", 1))
@@ -60,8 +60,9 @@ const SAMPLES: [&str; 9] = [
 pub(crate) fn write_samples(daemon: &Daemon, number: i64) {
     for path in &SAMPLES[..5] {
         let fields = [("content-type", format!("text/x-{number}"))];
-        let put =
-            || ask(daemon.http, "PUT", &format!("/v1/{path}?ttl=1h"), &fields, number.to_string().as_bytes(), Duration::from_secs(10));
+        let put = || {
+            try_request(daemon.http, "PUT", &format!("/v1/{path}?ttl=1h"), &fields, number.to_string().as_bytes(), Duration::from_secs(10))
+        };
         tests::process::until(path, || matches!(put(), Attempt::Answered(response) if response.status.is_success()));
     }
     send(daemon, "POST", "counters/data/a", &json!({"add": number}));
@@ -73,7 +74,7 @@ pub(crate) fn write_samples(daemon: &Daemon, number: i64) {
 /// Reads the content type and content of every sample key, without a register's context.
 pub(crate) fn samples(daemon: &Daemon) -> Vec<String> {
     let shown = |path| {
-        let attempt = ask(daemon.http, "GET", &format!("/v1/{path}"), &[], b"", Duration::from_secs(10));
+        let attempt = try_request(daemon.http, "GET", &format!("/v1/{path}"), &[], b"", Duration::from_secs(10));
         let Attempt::Answered(response) = attempt else { panic!("no response for {path}") };
         assert_eq!(response.status, 200, "{path}");
         let body: Value = serde_json::from_slice(&response.body).expect("JSON");

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use tests::clients::request_queue::Attempt;
-use tests::process::{Daemon, ask, regions, until};
+use tests::process::{Daemon, regions, try_request, until};
 
 const REGIONS: [&str; 4] = ["us-east", "eu-west", "ap-northeast", "sa-east"];
 /// The number of keys written to a namespace with one replica.
@@ -80,7 +80,7 @@ fn a_member_hands_over_its_data_before_removal_and_an_unreachable_sole_replica_i
 fn a_member_that_has_just_died_is_removed_at_the_first_attempt() {
     let mut daemons = regions(&REGIONS, |_, _| 2);
     daemons[3].kill();
-    let attempt = ask(daemons[0].admin, "DELETE", &format!("/v1/admin/members/{:032x}", 4), &[], b"", Duration::from_secs(90));
+    let attempt = try_request(daemons[0].admin, "DELETE", &format!("/v1/admin/members/{:032x}", 4), &[], b"", Duration::from_secs(90));
     let Attempt::Answered(response) = attempt else { panic!("no response") };
     assert_eq!(response.status, 204, "{:?}", response.body);
 }

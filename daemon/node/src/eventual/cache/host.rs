@@ -9,6 +9,7 @@ use isochrone_store::internal::{CacheHost, ClusterConditions, EvictionForm, KeyR
 use isochrone_store::{Changed, Observer};
 use tokio::time::Instant;
 
+use crate::cluster::local::LocalNode;
 use crate::eventual::announcements::is_announced;
 use crate::eventual::merge::StateExchange;
 use crate::options::Mutation;
@@ -68,18 +69,21 @@ impl NodeCacheHost {
     }
 }
 
+/// How this daemon's evictions reach the other replicas (C2).
+fn eviction_form(local: &LocalNode) -> EvictionForm {
+    if local.view.load().members.len() <= 1 || local.is_out_of_cluster() || local.options.has_planted_bug(Mutation::EvictAlone) {
+        return EvictionForm::Silent;
+    }
+    if local.options.has_planted_bug(Mutation::EvictByDelete) {
+        return EvictionForm::Delete;
+    }
+    if local.replicates_evictions() { EvictionForm::Record } else { EvictionForm::Delete }
+}
+
 impl CacheHost for NodeCacheHost {
     fn conditions(&self) -> Option<ClusterConditions> {
         let node = self.node()?;
         let local = &node.local;
-        let form =
-            if local.view.load().members.len() <= 1 || local.is_out_of_cluster() || local.options.has_planted_bug(Mutation::EvictAlone) {
-                EvictionForm::Silent
-            } else if local.replicates_evictions() && !local.options.has_planted_bug(Mutation::EvictByDelete) {
-                EvictionForm::Record
-            } else {
-                EvictionForm::Delete
-            };
         let state = lock(&self.0.reachability);
         let unreachable = state.unreachable.union(&state.partitioned).copied().collect();
         let is_partitioned = !state.partitioned.is_empty();
@@ -88,7 +92,7 @@ impl CacheHost for NodeCacheHost {
             is_partitioned && node.store.forgotten_through().is_none() && !local.options.has_planted_bug(Mutation::SpareNothing);
         Some(ClusterConditions {
             node: local.id(),
-            form,
+            form: eviction_form(local),
             is_starting: local.home.phase().is_starting(),
             unreachable,
             partitioned_since: spares_keys.then(|| node.watermarks.complete_through()),

@@ -192,7 +192,10 @@ impl StateExchange {
     /// Fetches the uses of the slots that this daemon gains, once in a move. Call it before reading their keys from `peer`: the
     /// replication streams may lag, and a full cache would evict the keys as soon as they arrive.
     pub(crate) async fn fetch_uses(&self, peer: NodeId, slots: &[Slot]) -> Result<(), ExchangeError> {
-        if !self.local.replicates_evictions() || self.local.options.has_planted_bug(Mutation::FetchWithoutUses) {
+        if self.local.options.has_planted_bug(Mutation::FetchWithoutUses) {
+            return Ok(());
+        }
+        if !self.local.replicates_evictions() {
             return Ok(());
         }
         let view = self.local.view.load_full();

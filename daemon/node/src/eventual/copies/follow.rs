@@ -280,8 +280,8 @@ impl FollowedStream<'_> {
         self.send(&CopyStreamRequest::Add { slots }).await
     }
 
-    async fn send(&mut self, ask: &CopyStreamRequest) -> Result<(), ExchangeError> {
-        self.out.send(wire::encode(ask)).await.map_err(ExchangeError::from)
+    async fn send(&mut self, request: &CopyStreamRequest) -> Result<(), ExchangeError> {
+        self.out.send(wire::encode(request)).await.map_err(ExchangeError::from)
     }
 
     /// Handles the replica's next message.

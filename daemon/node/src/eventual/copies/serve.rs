@@ -164,10 +164,11 @@ impl ReadPath {
 
     /// Waits until this node has a write that was announced to the requester, or until `until`. The announcement can reach this node
     /// through the requester before the write itself does. The write may never arrive, because the daemon that accepted it may have died.
-    pub(crate) async fn await_announced(&self, slot: Slot, asked: &ReadRequest, version: Version, until: Instant) {
+    pub(crate) async fn await_announced(&self, slot: Slot, request: &ReadRequest, version: Version, until: Instant) {
         loop {
             let committed = self.copies.committed.notified();
-            let stored = self.store.version_of(StoredKey { slot, ns: &asked.ns, kind: asked.kind, key: asked.key.as_bytes() }, Access::Use);
+            let stored =
+                self.store.version_of(StoredKey { slot, ns: &request.ns, kind: request.kind, key: request.key.as_bytes() }, Access::Use);
             let is_here = stored.is_ok_and(|stored| stored >= Some(version));
             if is_here || timeout_at(until, committed).await.is_err() {
                 return;

@@ -77,8 +77,8 @@ impl AntiEntropy {
     async fn pull_undelivered(&self, comparison: &PeerComparison, tally: &mut RepairTally) -> Result<(), ExchangeError> {
         let mut after = None;
         loop {
-            let ask = CompareQuery::Undelivered { after };
-            let CompareResponse::Undelivered(items, next) = self.send_compare_query(comparison, ask, tally).await? else {
+            let query = CompareQuery::Undelivered { after };
+            let CompareResponse::Undelivered(items, next) = self.send_compare_query(comparison, query, tally).await? else {
                 return Err(ExchangeError::Protocol(UNEXPECTED_RESPONSE));
             };
             let wanted: Vec<KeyToPull> = items.iter().filter_map(|item| self.undelivered_key(comparison, item)).collect();

@@ -80,8 +80,7 @@ impl AntiEntropy {
     /// Prepares a comparison of what this node needs with what `peer` holds, under the current placement. If `forced` is set, writes that
     /// may still be in flight are also pulled.
     pub(crate) fn comparison_with(&self, peer: NodeId, only: Option<Namespace>, forced: bool) -> PeerComparison {
-        let has_caches = self.local.replicates_evictions() && !self.local.options.has_planted_bug(Mutation::CompareOnlyDurable);
-        let cut = has_caches.then(|| CacheCut { now: self.local.now(), dead_after: forced.then(|| self.watermarks.stable()) });
+        let cut = self.cache_cut(forced);
         PeerComparison {
             peer,
             scope: RepairScope::new(self.local.view.load_full(), self.local.id(), peer, only.clone(), cut),
@@ -90,13 +89,24 @@ impl AntiEntropy {
         }
     }
 
+    /// `None` leaves out the evictable namespaces.
+    fn cache_cut(&self, forced: bool) -> Option<CacheCut> {
+        if self.local.options.has_planted_bug(Mutation::CompareOnlyDurable) {
+            return None;
+        }
+        if !self.local.replicates_evictions() {
+            return None;
+        }
+        Some(CacheCut { now: self.local.now(), dead_after: forced.then(|| self.watermarks.stable()) })
+    }
+
     pub(super) async fn send_compare_query(
         &self,
         comparison: &PeerComparison,
-        ask: CompareQuery,
+        query: CompareQuery,
         tally: &mut RepairTally,
     ) -> Result<CompareResponse, ExchangeError> {
-        let request = CompareRequest { phase: comparison.scope.phase(), only: comparison.only.clone(), ask };
+        let request = CompareRequest { phase: comparison.scope.phase(), only: comparison.only.clone(), ask: query };
         let (service, body) = match comparison.scope.cut {
             Some(cut) => {
                 (wire::EVICTABLE, wire::encode(&CacheRequest::Compare { request, cut, with_durable: comparison.scope.with_durable }))
@@ -121,10 +131,10 @@ impl AntiEntropy {
     async fn request_marks(
         &self,
         comparison: &PeerComparison,
-        ask: CompareQuery,
+        query: CompareQuery,
         tally: &mut RepairTally,
     ) -> Result<Vec<u64>, ExchangeError> {
-        match self.send_compare_query(comparison, ask, tally).await? {
+        match self.send_compare_query(comparison, query, tally).await? {
             CompareResponse::Marks(Marks(marks)) => Ok(marks),
             _ => Err(ExchangeError::Protocol(UNEXPECTED_RESPONSE)),
         }
@@ -133,10 +143,10 @@ impl AntiEntropy {
     async fn request_sums(
         &self,
         comparison: &PeerComparison,
-        ask: CompareQuery,
+        query: CompareQuery,
         tally: &mut RepairTally,
     ) -> Result<Vec<u128>, ExchangeError> {
-        match self.send_compare_query(comparison, ask, tally).await? {
+        match self.send_compare_query(comparison, query, tally).await? {
             CompareResponse::Sums(Sums(sums)) => Ok(sums),
             _ => Err(ExchangeError::Protocol(UNEXPECTED_RESPONSE)),
         }
@@ -218,8 +228,8 @@ impl AntiEntropy {
         while !left.is_empty() {
             // Must be read before either side scans its rows. See `ComparisonBasis`.
             let (basis, arrived) = self.comparison_basis(comparison.forced);
-            let ask = CompareQuery::Items { wanted: left.to_vec(), after: after.clone() };
-            let CompareResponse::Items(pages) = self.send_compare_query(comparison, ask, tally).await? else {
+            let query = CompareQuery::Items { wanted: left.to_vec(), after: after.clone() };
+            let CompareResponse::Items(pages) = self.send_compare_query(comparison, query, tally).await? else {
                 return Err(ExchangeError::Protocol(UNEXPECTED_RESPONSE));
             };
             if pages.is_empty() || pages.len() > left.len() {

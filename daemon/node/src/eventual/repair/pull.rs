@@ -104,13 +104,13 @@ impl AntiEntropy {
             let _hold = self.watermarks.hold_tombstones();
             let stable = self.watermarks.stable();
             let mut page: PulledPage = self.states.pull_page(comparison.peer, &names, Traffic::Bulk).await?;
-            let asked: BTreeSet<&RecordName> = names.iter().collect();
+            let requested: BTreeSet<&RecordName> = names.iter().collect();
             let is_dead = |entry: &Entry| {
                 source == PullSource::Writer
                     && entry.record.version.hlc <= stable
                     && !self.local.options.has_planted_bug(Mutation::PullSettled)
             };
-            page.entries.retain(|entry| asked.contains(&(entry.ns.clone(), entry.kind, entry.key.clone())) && !is_dead(entry));
+            page.entries.retain(|entry| requested.contains(&(entry.ns.clone(), entry.kind, entry.key.clone())) && !is_dead(entry));
             page.entries.retain(|entry| !self.was_swept_after_flush(entry));
             for entry in &mut page.entries {
                 if let Some(remainder) = self.states.remainder_of(entry) {

@@ -247,10 +247,10 @@ impl WritePath {
         let deadline = wanted.deadline.min(Instant::now() + self.local.options.session_wait);
         let request = wanted.request(None);
         let others = view.replicas(wanted.ns, wanted.slot).read.into_iter().filter(|&node| node != self.local.id());
-        let answers =
+        let responses =
             futures_util::future::join_all(others.map(|node| self.reads.read_from_replica(node, request.clone(), deadline))).await;
         let (mut all, mut failures) = (None, Vec::new());
-        for response in answers {
+        for response in responses {
             match response {
                 Ok(response) => all = join(all, response.record),
                 Err(failure) => failures.push(failure.to_string()),

@@ -24,9 +24,9 @@ impl SagaDriver {
     }
 
     /// Converts an action. Writes of strong keys become native actions of the driver, and all others are stored as opaque bytes.
-    fn act_of(&self, asked: ApiAction) -> Result<SagaAct, Refusal> {
+    fn act_of(&self, action: ApiAction) -> Result<SagaAct, Refusal> {
         let view = self.local.view.load();
-        if let ApiAction::Put { ns, .. } | ApiAction::Delete { ns, .. } | ApiAction::Add { ns, .. } = &asked
+        if let ApiAction::Put { ns, .. } | ApiAction::Delete { ns, .. } | ApiAction::Add { ns, .. } = &action
             && view.stays_in_regions(ns)
         {
             // The saga's record has the values, and any daemon may drive it.
@@ -36,7 +36,7 @@ impl SagaDriver {
             Some(spec) => Ok(spec.mode == Mode::Strong),
             None => Err(Refusal::NoSuchNamespace(ns.clone())),
         };
-        Ok(match asked {
+        Ok(match action {
             ApiAction::Put { ns, key, demand, value, content_type, ttl } if is_strong(&ns)? => SagaAct::Put {
                 key: KeyName { namespace: ns, key },
                 expect: expect_of(demand),

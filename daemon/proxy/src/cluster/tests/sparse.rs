@@ -1,6 +1,6 @@
-//! Purges in a sparse mesh: relays, voters and members without a cache (U9, U10).
+//! Purges in a sparse mesh: relays, grantors and members without a cache (U9, U10).
 //!
-//! Daemon `n` is in region `n % 3`, so daemons 0 to 5 are the relays, and 0 to 11 the voters.
+//! Daemon `n` is in region `n % 3`, so daemons 0 to 5 are the relays, and 0 to 11 the grantors.
 
 use std::sync::Arc;
 
@@ -49,9 +49,9 @@ fn u9_a_lease_from_a_partitioned_relay_ends_with_the_relays_own() {
 }
 
 #[test]
-fn u10_a_majority_of_the_caches_cannot_settle_a_purge_without_the_voters() {
+fn u10_a_majority_of_the_caches_cannot_settle_a_purge_without_the_grantors() {
     let scenario = || in_virtual_time(1, serves_purged_page(0, &[0, 1, 2, 3, 4, 5, 6], 20, 2000));
-    assert_eq!((scenario(), PlantedBug::VotersNotAwaited.plant_during(scenario)), (false, true));
+    assert_eq!((scenario(), PlantedBug::GrantorsNotAwaited.plant_during(scenario)), (false, true));
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn u9_a_purge_whose_push_was_lost_is_fetched_by_the_relays() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn members_without_a_cache_are_neither_relays_nor_voters_until_they_restart_with_one() {
+async fn members_without_a_cache_are_neither_relays_nor_grantors_until_they_restart_with_one() {
     let world = sparse_world(21).await;
     for daemon in 0..9 {
         world.crash(daemon);

@@ -1,5 +1,8 @@
 //! A stub resolver that follows glibc's `files dns`. `getaddrinfo` is not used, because it reports no TTL and blocks a thread.
 //!
+//! `hickory-resolver` 0.26 differs from glibc in ways that take an origin down. It waits for a dropped AAAA query although it has the A
+//! records. It tries the next search domain after a refusal, and so can find another host. It rejects a `resolv.conf` without a server.
+//!
 //! ```text
 //!   name ──> hosts ──not listed──> search: each candidate name ──> each name server in order ──> exchange: UDP, then TCP
 //!              ^                      ^ resolv_conf

@@ -339,7 +339,7 @@ mod tests {
             sums[sums.len() - 1]
         });
         let (mut stripe, mut random) = (Stripe::new(), SmallRng::seed_from_u64(1));
-        let mut ask = |key| {
+        let mut request = |key| {
             let is_held = stripe.find(key).is_some();
             if !is_held {
                 stripe.put(key, None);
@@ -349,10 +349,10 @@ mod tests {
         };
         let mut read = |number| {
             if number % 2 == 0 {
-                ask(u64::from(KEYS + number));
+                request(u64::from(KEYS + number));
             }
             let drawn = random.random::<f64>() * sums[sums.len() - 1];
-            ask(sums.partition_point(|sum| *sum < drawn) as u64)
+            request(sums.partition_point(|sum| *sum < drawn) as u64)
         };
         (0..50_000).for_each(|number| _ = read(number));
         let found = (50_000..150_000).filter(|number| read(*number)).count();

@@ -99,8 +99,8 @@ impl CommitWork<'_> {
         let held = if earlier.is_some() { None } else { self.held_for(placed)? };
         let record = earlier.or(held.as_ref().and_then(|held| held.record.as_ref()));
         let verdict = match &placed.write {
-            Write::Change { change: asked, stamp, limits, causes } => {
-                change(placed.kind, asked, *stamp, limits, record).map(|verdict| verdict.caused_by(record, causes.as_ref()))
+            Write::Change { change: requested, stamp, limits, causes } => {
+                change(placed.kind, requested, *stamp, limits, record).map(|verdict| verdict.caused_by(record, causes.as_ref()))
             }
             _ => Ok(decide(placed, record)),
         };
