@@ -494,11 +494,29 @@ fn the_readme_begins_with_the_two_commands() {
     let readme = read("README.md");
     let lines = shell_lines(&readme);
     let first = |start: &str| lines.iter().position(|line| line.starts_with(start)).unwrap_or_else(|| panic!("no {start}"));
-    assert!(first("cargo run --profile quick -- dev") < 5);
+    assert!(first("cargo dev") < 5);
     assert!(first("cargo test ") < 5);
     let tests: BTreeSet<&&str> = lines.iter().filter(|line| line.starts_with("cargo test ")).collect();
-    assert_eq!(tests, BTreeSet::from([&"cargo test --workspace --locked"]), "one test command");
+    assert_eq!(tests.len(), 1, "one test command");
     assert!(lines.iter().any(|line| line.contains("build-essential")));
+}
+
+/// The packages that `cargo tree` lists, each with its features.
+fn packages_with_features(arguments: &str) -> BTreeSet<String> {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.current_dir(root()).args(["tree", "--locked", "--prefix=none", "--format={p} {f}"]).args(arguments.split(' '));
+    let output = cargo.output().expect("cargo runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let tree = String::from_utf8(output.stdout).expect("text");
+    tree.lines().map(|line| line.trim_end_matches("(*)").trim().to_owned()).collect()
+}
+
+#[test]
+fn the_two_commands_build_the_daemons_dependencies_with_the_same_features() {
+    let tested = packages_with_features("--workspace");
+    let run = packages_with_features("--package=isochrone --features=dev --edges=no-dev");
+    let built_twice: Vec<&String> = run.difference(&tested).filter(|package| !package.starts_with("isochrone v")).collect();
+    assert!(built_twice.is_empty(), "extend the feature `dev` in daemon/Cargo.toml, or these are built twice: {built_twice:?}");
 }
 
 #[test]
