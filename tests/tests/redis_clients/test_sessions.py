@@ -52,7 +52,10 @@ def test_a_login_survives_the_loss_of_its_region(own_regions, start_site):
     lost, *survivors = own_regions
     cookies = {name: log_in(start_site(name, lost, CACHE), "ann") for name in SITES}
     # Replication is asynchronous. The test reads no session before the kill, so that no read can have copied it.
-    eventually(lambda: [len(region.client(CACHE).keys()) for region in survivors], [len(SITES)] * 2)
+    # It compares the keys' names, because PHP's lock is a key too, and arrives before its session.
+    sessions = set(lost.client(CACHE).keys())
+    assert len(sessions) == len(SITES)
+    eventually(lambda: [set(region.client(CACHE).keys()) for region in survivors], [sessions] * 2)
     lost.kill()
 
     for name, cookie in cookies.items():
