@@ -167,7 +167,7 @@ fn e4_a_clock_an_hour_ahead_for_some_seconds_causes_no_violation() {
     assert_eq!(run_alone(plan).violations, []);
 }
 
-fn scripted(millis: u64, daemon: usize, quorum: bool, op: ScriptOp) -> ScriptedRequest {
+fn scripted_request(millis: u64, daemon: usize, quorum: bool, op: ScriptOp) -> ScriptedRequest {
     ScriptedRequest { at: Duration::from_millis(millis), daemon, ns: "data", key: "k", quorum, op }
 }
 
@@ -233,7 +233,7 @@ fn e7_a_read_repair_that_arrives_after_the_tombstone_was_collected_is_caught() {
 fn e1_counting_a_retry_in_another_region_twice_is_caught() {
     let faults = [at(500, 3_000, Fault::CutRegion { of: 2 })];
     let add = || ScriptOp::Change(CrdtOp::Add(5), Some("one"));
-    let lines = [scripted(1_000, 0, false, add()), scripted(1_500, 2, false, add())];
+    let lines = [scripted_request(1_000, 0, false, add()), scripted_request(1_500, 2, false, add())];
     assert_eq!(first_violation(Mutation::CountRepeats, &faults, &lines, without_repair), Some(ViolationKind::TypedState));
 }
 
@@ -241,7 +241,7 @@ fn e1_counting_a_retry_in_another_region_twice_is_caught() {
 #[test]
 fn e2_a_remove_that_comes_before_its_add_and_is_not_followed_up_is_caught() {
     let faults = [at(500, 4_000, Fault::CutOneWay { from: 2, to: 1 })];
-    let lines = [scripted(1_000, 2, false, update(&["a", "b"], &[])), scripted(2_000, 0, false, update(&["c"], &["a"]))];
+    let lines = [scripted_request(1_000, 2, false, update(&["a", "b"], &[])), scripted_request(2_000, 0, false, update(&["c"], &["a"]))];
     assert_eq!(first_violation(Mutation::IgnoreGaps, &faults, &lines, without_repair), Some(ViolationKind::Divergence));
 }
 
@@ -255,7 +255,7 @@ fn e3_reusing_dots_that_peers_may_have_seen_is_caught() {
         at(2_030, 400, Fault::Crash { node: 0, after_writes: 0 }),
         at(2_030, 5_000, Fault::CutOneWay { from: 1, to: 0 }),
     ];
-    let add = |millis, member| ScriptedRequest { ns: "cache", ..scripted(millis, 0, false, update(&[member], &[])) };
+    let add = |millis, member| ScriptedRequest { ns: "cache", ..scripted_request(millis, 0, false, update(&[member], &[])) };
     let lines = [add(100, "synced"), add(2_000, "lost"), add(6_000, "kept")];
     assert_eq!(first_violation(Mutation::ReuseLife, &faults, &lines, without_repair), Some(ViolationKind::Divergence));
 }
