@@ -72,3 +72,11 @@ from_conda() {
         PATH=$prefix/bin:$PATH
     done
 }
+
+# Uses the Node.js on PATH if it is recent enough, and otherwise installs one.
+need_node() {
+    local required=26 version
+    version=$(node --version 2>/dev/null) || version=v0
+    version=${version#v}
+    ((${version%%.*} >= required)) || from_conda "nodejs=$required"
+}

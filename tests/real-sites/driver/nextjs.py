@@ -3,10 +3,8 @@
 import contextlib
 import os
 import shutil
-from pathlib import Path
 from typing import NamedTuple
 
-import playwright
 from playwright.sync_api import Request
 
 from browser import SITE_URL, User
@@ -14,9 +12,7 @@ from cluster import BINARY
 from scenario import NEW_TITLE, OLD_TITLE, Site, passed
 from system import Reply, check, get, run, wait_until
 
-# Next.js needs a newer Node.js than Debian 12's, and Playwright comes with one.
-NODE = Path(playwright.__file__).parent / "driver/node"
-NEXT = [NODE, "node_modules/next/dist/bin/next"]
+NEXT = ["node", "node_modules/next/dist/bin/next"]
 
 
 class PayloadRequest(NamedTuple):
@@ -47,11 +43,14 @@ class NextJs(Site):
 
     def start(self) -> str:
         self.env |= {"NEXT_TELEMETRY_DISABLED": "1", "NEXT_IGNORE_INCORRECT_LOCKFILE": "1"}
-        run(["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", "--no-update-notifier", "--prefer-offline"], self.directory)
+        run(
+            ["npm", "ci", "--engine-strict", "--ignore-scripts", "--no-audit", "--no-fund", "--no-update-notifier", "--prefer-offline"],
+            self.directory,
+        )
         (self.directory / "title.txt").write_text(OLD_TITLE)
         self.server = self.stack.enter_context(contextlib.ExitStack())
         self.start_release("first")
-        return f"{run([*NEXT, '--version'], self.directory, self.env)}, Node.js {run([NODE, '--version'])}"
+        return f"{run([*NEXT, '--version'], self.directory, self.env)}, Node.js {run(['node', '--version'])}"
 
     def start_release(self, release: str) -> None:
         self.env["NEXT_PUBLIC_RELEASE"] = release

@@ -156,7 +156,7 @@ SUITES = [
     Suite("celery", version_of("celery"), STRONG, celery),
     Suite("symfony/cache", "5.4", TAGGED, own_suite(*PHPUNIT, "SymfonyCacheTest.php")),
     Suite("symfony/lock", "5.4", STRONG, own_suite(*PHPUNIT, "SymfonyLockTest.php")),
-    Suite("rate-limiter-flexible", "11.7.1", STRONG, own_suite(*MOCHA, "rate_limiter.js")),
+    Suite("rate-limiter-flexible", "11.10.0", STRONG, own_suite(*MOCHA, "rate_limiter.js")),
     Suite("redlock", "4.2.0", STRONG, redlock),
     Suite("socket.io", "4.8.4", CACHE, own_suite(*MOCHA, "socket_io.js")),
     Suite("sidekiq", "6.4", STRONG, own_test("sidekiq")),
