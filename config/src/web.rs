@@ -115,7 +115,7 @@ pub(crate) fn free_field_name(text: &str) -> Option<String> {
 
 /// A header value. A line break is rejected, because it would start a second header.
 pub(crate) fn field_value(text: &str) -> Option<String> {
-    (!text.is_empty() && text.len() <= TEXT_BYTES_MAX && HeaderValue::from_str(text).is_ok()).then(|| text.to_owned())
+    (!text.is_empty() && text.len() <= TEXT_BYTES_MAX && HeaderValue::from_bytes(text.as_bytes()).is_ok()).then(|| text.to_owned())
 }
 
 /// A status from 100 to 599.

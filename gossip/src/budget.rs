@@ -24,12 +24,12 @@ impl RetryBudget {
     /// Records a call.
     pub(crate) fn deposit(&self) {
         let add = |tokens: u32| Some(tokens.saturating_add(self.percent).min(self.tokens_max));
-        let _ = self.tokens.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let _ = self.tokens.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
 
     /// Takes one retry from the budget. Returns false if none is left.
     pub(crate) fn withdraw(&self) -> bool {
-        self.tokens.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |tokens| tokens.checked_sub(RETRY_COST)).is_ok()
+        self.tokens.try_update(Ordering::Relaxed, Ordering::Relaxed, |tokens| tokens.checked_sub(RETRY_COST)).is_ok()
     }
 }
 

@@ -110,7 +110,7 @@ impl CredentialTexts {
         let chain = certificates_of(&self.certificate)?;
         check_identity(&chain, me)?;
         let roots = roots_of(&self.authorities)?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = isochrone_crypto::provider();
         check_chain(&chain, &roots, &provider, wall())?;
         let (begins_at, expires_at) = validity_of(&chain[0])?;
         let key = isochrone_pem::private_key(&self.key).map_err(|e| TlsError::Pem { what: "private key", error: e.to_string() })?;

@@ -285,7 +285,7 @@ pub enum FrameError {
 /// Encodes a header as a frame.
 pub(crate) fn frame_of(header: &impl Serialize) -> Bytes {
     // Encoding plain enums and numbers into a `Vec` cannot fail.
-    let body = postcard::to_allocvec(header).unwrap_or_default();
+    let body = postcard::to_vec(header).unwrap_or_default();
     frame_of_bytes(&body)
 }
 
@@ -373,7 +373,7 @@ mod tests {
 
     #[test]
     fn a_header_with_bytes_after_it_is_malformed() {
-        let mut bytes = postcard::to_allocvec(&ResponseFrame::Open).expect("encodes");
+        let mut bytes = postcard::to_vec(&ResponseFrame::Open).expect("encodes");
         assert_eq!(decode::<ResponseFrame>(&bytes, "response"), Ok(ResponseFrame::Open));
         bytes.push(0);
         assert!(decode::<ResponseFrame>(&bytes, "response").is_err());

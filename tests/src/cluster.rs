@@ -274,7 +274,7 @@ fn scan_store(store: &Store) -> Option<BTreeMap<TypedKey, StoredRecord>> {
 }
 
 fn stored_record(record: Record) -> StoredRecord {
-    let canonical = xxh3_128(&postcard::to_stdvec(&record.state).unwrap_or_default());
+    let canonical = xxh3_128(&postcard::to_vec(&record.state).unwrap_or_default());
     let (value, collectable) = match &record.state {
         State::Live(live) => (Some(live.value.clone()), live.expires_at.map(|_| "an expired value")),
         State::Tombstone => (None, Some("a delete")),

@@ -13,7 +13,8 @@ const SOURCES: [&str; 5] = ["Cargo.toml", "Cargo.lock", "config", "daemon", "gos
 pub fn binary() -> PathBuf {
     static BUILT: Once = Once::new();
     let test = std::env::current_exe().expect("a test has a path");
-    let dir = test.ancestors().find(|dir| dir.ends_with("deps")).unwrap_or(&test).parent().expect("an executable is in a directory");
+    // A simulator is in the profile's directory. Tests and examples are further below it.
+    let dir = test.ancestors().find(|dir| dir.join(".cargo-lock").exists()).expect("the executable is in a target directory");
     let binary = dir.join("isochrone");
     BUILT.call_once(|| {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");

@@ -26,7 +26,7 @@ pub struct TlsResponse {
 pub(crate) fn trusting(ca: &str) -> ClientConfig {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(isochrone_pem::certificates(ca.as_bytes()).expect("the CA has a certificate"));
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(isochrone_crypto::provider());
     builder
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring supports TLS 1.3")

@@ -34,7 +34,7 @@ const P256: &[&str] = &["ec", "-pkeyopt", "ec_paramgen_curve:P-256"];
 fn client_config(certificate: &Path, resumes: bool) -> Result<Arc<ClientConfig>, Failure> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(certificate)?)?;
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(isochrone_crypto::provider());
     let mut config = builder.with_protocol_versions(&[&rustls::version::TLS13])?.with_root_certificates(roots).with_no_client_auth();
     config.resumption = if resumes { Resumption::default() } else { Resumption::disabled() };
     Ok(Arc::new(config))

@@ -95,7 +95,7 @@ impl BearerSource {
         if token.is_empty() {
             return Ok(None);
         }
-        let mut value = HeaderValue::from_str(&format!("Bearer {token}"))
+        let mut value = HeaderValue::from_bytes(format!("Bearer {token}").as_bytes())
             .map_err(|_| CommandFailure::new(ExitReason::Usage, "invalid token", "it has characters that are not allowed in a header"))?;
         value.set_sensitive(true);
         Ok(Some(value))

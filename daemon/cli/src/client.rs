@@ -87,7 +87,7 @@ impl ApiRequest {
     /// # Errors
     /// If the text is not a valid header value.
     pub(crate) fn header(mut self, name: &'static str, text: &str) -> Result<Self, CommandFailure> {
-        let value = HeaderValue::from_str(text).map_err(|_| {
+        let value = HeaderValue::from_bytes(text.as_bytes()).map_err(|_| {
             CommandFailure::new(ExitReason::Usage, format!("invalid value {text:?} for the header {name}"), "it has control characters")
         })?;
         self.headers.insert(name, value);
@@ -221,6 +221,7 @@ impl DaemonClient {
         CommandFailure::new(ExitReason::Unreachable, format!("the response from {} was interrupted", self.base), chain(error))
     }
 
+    #[expect(clippy::result_large_err, reason = "one per HTTP request")]
     async fn send_once(&self, request: &ApiRequest) -> Result<reqwest::Response, AttemptError> {
         let mut builder =
             self.http.request(request.method.clone(), format!("{}{}", self.base, request.path)).headers(request.headers.clone());

@@ -123,7 +123,6 @@ impl CommandFailure {
     }
 
     /// The process's exit code.
-    #[must_use]
     pub(crate) fn exit_code(&self) -> ExitCode {
         if self.is_silent { ExitCode::SUCCESS } else { ExitCode::from(self.exit as u8) }
     }

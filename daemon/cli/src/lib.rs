@@ -140,8 +140,7 @@ fn run(command: CliCommand, format: OutputFormat) -> Result<ExitCode, CommandFai
 
 /// Runs an async command on its own runtime, then shuts the runtime down without waiting for remaining tasks.
 fn wait<T>(command: impl Future<Output = Result<T, CommandFailure>>) -> Result<T, CommandFailure> {
-    // An error only means that a provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    isochrone_crypto::install_provider();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()

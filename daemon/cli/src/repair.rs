@@ -204,7 +204,7 @@ mod tests {
     }
 
     async fn followed(pieces: &'static [&'static str], pause_ms: u64, timeout_ms: u64) -> Result<(Vec<u64>, ProgressLine), CommandFailure> {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        isochrone_crypto::install_provider();
         let url = daemon(pieces, Duration::from_millis(pause_ms)).await;
         let access = DaemonAccess { bearer: BearerSource::Nobody, ca_file: None, timeout: Duration::from_millis(timeout_ms) };
         let client = DaemonClient::streaming(&url, &access).expect("a client");

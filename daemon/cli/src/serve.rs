@@ -1,11 +1,10 @@
 //! `isochrone serve`: loads the settings and runs the daemon until it is stopped.
 
+use std::ffi::c_long;
 use std::fs::Permissions;
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use isochrone_node::StartsOver;
@@ -73,24 +72,18 @@ fn exit_when_stdin_closes() {
 /// Sets process-wide options. Call it before anything else.
 pub(super) fn prepare_process() {
     return_freed_memory_promptly();
-    disable_huge_pages();
     raise_open_files();
     // Only the daemon's user and group may read stored data.
     umask(Mode::RWXO | Mode::WGRP);
 }
 
-/// By default the allocator keeps freed memory for a second, which is up to 100 MiB under load. It reads its options from the environment
-/// when the program is loaded, so under a small limit the program is executed again.
+/// By default the allocator keeps freed memory for a second, which is up to 100 MiB under load. That is too much under a small limit.
 fn return_freed_memory_promptly() {
-    const VARIABLE: &str = "MIMALLOC_PURGE_DELAY";
     const SMALL_BYTES: u64 = 2 << 30;
-    if std::env::var_os(VARIABLE).is_some() || memory_limit_bytes() > SMALL_BYTES {
-        return;
+    const PURGE_DELAY_MILLIS: c_long = 10;
+    if std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() && memory_limit_bytes() <= SMALL_BYTES {
+        mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, PURGE_DELAY_MILLIS);
     }
-    let Ok(program) = std::env::current_exe() else { return };
-    let mut arguments = std::env::args_os();
-    let error = Command::new(program).arg0(arguments.next().unwrap_or_default()).args(arguments).env(VARIABLE, "10").exec();
-    print_notice(&format!("cannot set {VARIABLE}=10, so the daemon may exceed its memory limit: {error}"));
 }
 
 /// Raises the soft limit on open files, often 1,024, to the hard limit. Every client connection takes a descriptor.
@@ -113,14 +106,5 @@ fn restrict_store_permissions(data_dir: &Path) {
         if mode & 0o007 != 0 && std::fs::set_permissions(file.path(), Permissions::from_mode(mode & !0o007)).is_ok() {
             print_notice(&format!("{} was world-readable; its permissions are now restricted", file.path().display()));
         }
-    }
-}
-
-/// Disables transparent huge pages, which the allocator requests. They double an idle daemon's memory without making it faster. A failure
-/// is harmless.
-fn disable_huge_pages() {
-    #[cfg(target_os = "linux")]
-    if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
-        tracing::debug!(%error, "cannot disable transparent huge pages");
     }
 }

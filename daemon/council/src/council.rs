@@ -8,7 +8,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use isochrone_ident::{NodeId, lock};
 use isochrone_placement::PolicyAssignments;
-use openraft::error::{InitializeError, RaftError};
+use openraft::errors::{InitializeError, RaftError};
+use openraft::raft::AppendError;
+use openraft::rt::WatchReceiver;
 use openraft::{ServerState, SnapshotPolicy};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -21,18 +23,19 @@ pub use crate::propose::{Applied, ProposeError};
 use crate::absence::MemberAbsences;
 use crate::command::{Command, CouncilId, Member, Outcome, Refusal};
 use crate::driver::LeaderDriver;
-use crate::election::{ElectionTimer, LeaderContact, grants_pre_vote};
+use crate::election::{ElectionTimer, LeaderContact, grants_pre_vote, is_voter};
 use crate::incoming_snapshot::{ChunkVerdict, IncomingSnapshot};
 use crate::journal::{JournalError, RaftJournal};
 use crate::log_entry::LogCommand;
 use crate::message::{
-    CouncilHeader, CouncilRequest, CouncilResponse, ProposalResult, decode_request, decode_response, encode_request, encode_response,
+    AppendResponse, CouncilHeader, CouncilRequest, CouncilResponse, InstallRequest, InstallResponse, ProposalResult, VoteRequest,
+    decode_request, decode_response, encode_request, encode_response,
 };
 use crate::meters::CouncilMeters;
 use crate::network::{CouncilSender, Wire, WireError};
 use crate::options::CouncilOptions;
 use crate::propose::CommandProposer;
-use crate::raft::{AppendRequest, AppendResponse, CouncilRaft, InstallRequest, InstallResponse, RaftNode, VoteRequest};
+use crate::raft::{AppendRequest, CouncilRaft, RaftNode};
 use crate::state::ClusterState;
 use crate::storage::{CouncilMachine, LogStore, PublishedState};
 use crate::tables::{NextTables, begin_command, first_tables, give_up_command};
@@ -222,7 +225,7 @@ impl Council {
             // An earlier bootstrap crashed after initializing. The engine's membership metrics are current in this case, whereas right
             // after `Ok` they may not be.
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {
-                if !self.inner.raft.metrics().borrow().membership_config.voter_ids().eq([me.node]) {
+                if !self.inner.raft.metrics().borrow_watched().membership_config.voter_ids().eq([me.node]) {
                     return Err(BootstrapError::AlreadyFounded);
                 }
             }
@@ -384,15 +387,15 @@ impl Council {
     /// Returns this daemon's view of the council.
     #[must_use]
     pub fn status(&self) -> CouncilStatus {
-        let metrics = self.inner.raft.metrics().borrow().clone();
+        let metrics = self.inner.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
         CouncilStatus {
             council: self.state().council,
             leader: self.inner.proposer.leader(),
             term: metrics.current_term,
-            role: role(metrics.state, voters.contains(&self.inner.options.me.node)),
-            learners: membership.learner_ids().collect(),
+            role: role(metrics.state, is_voter(&metrics, &self.inner.options.me)),
+            learners: membership.non_write_voter_ids().collect(),
             voters,
             last_log_index: metrics.last_log_index,
             applied_index: metrics.last_applied.map(|id| id.index),
@@ -486,14 +489,19 @@ impl Council {
     }
 
     async fn append(&self, request: AppendRequest) -> Result<AppendResponse, String> {
-        let response = self.inner.raft.append_entries(request).await.map_err(|e| e.to_string())?;
-        if !matches!(response, AppendResponse::HigherVote(_)) {
-            self.inner.leader_contact.leader();
-        }
+        let last = request.last_log_id();
+        let response = match self.inner.raft.append_entries(request).await.map_err(|e| e.to_string())? {
+            Ok(matching) if matching == last => AppendResponse::Success,
+            Ok(matching) => AppendResponse::PartialSuccess(matching),
+            Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
+            Err(AppendError::HigherVote(vote)) => return Ok(AppendResponse::HigherVote(vote)),
+        };
+        self.inner.leader_contact.leader();
         Ok(response)
     }
 
     async fn vote(&self, request: VoteRequest) -> Result<CouncilResponse, String> {
+        let request = openraft::raft::VoteRequest::new(request.vote, request.last_log_id);
         let response = self.inner.raft.vote(request).await.map_err(|e| e.to_string())?;
         if response.vote_granted {
             self.inner.leader_contact.candidate();
@@ -503,7 +511,7 @@ impl Council {
 
     async fn install(&self, request: InstallRequest) -> Result<CouncilResponse, String> {
         let vote = request.vote;
-        let mine = self.inner.raft.metrics().borrow().vote;
+        let mine = self.inner.raft.metrics().borrow_watched().vote;
         if mine > vote {
             return Ok(CouncilResponse::Install(Ok(InstallResponse { vote: mine })));
         }
@@ -512,12 +520,12 @@ impl Council {
         self.inner.leader_contact.candidate();
         match received {
             ChunkVerdict::Part => Ok(CouncilResponse::Install(Ok(InstallResponse { vote }))),
-            ChunkVerdict::Mismatch(error) => Ok(CouncilResponse::Install(Err(RaftError::APIError(error)))),
+            ChunkVerdict::Mismatch(error) => Ok(CouncilResponse::Install(Err(error))),
             ChunkVerdict::Refused(why) => Err(self.refuse("snapshot", why.into())),
             ChunkVerdict::Whole(snapshot) => {
                 let installed = self.inner.raft.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string())?;
                 self.inner.leader_contact.leader();
-                Ok(CouncilResponse::Install(Ok(installed.into())))
+                Ok(CouncilResponse::Install(Ok(InstallResponse { vote: installed.vote })))
             }
         }
     }
@@ -572,7 +580,11 @@ fn engine_config(options: &CouncilOptions) -> Result<openraft::Config, StartErro
         snapshot_policy: SnapshotPolicy::LogsSinceLast(every),
         snapshot_max_chunk_size: options.snapshot_chunk_bytes.max(1024) as u64,
         max_in_snapshot_log_to_keep: every / 2,
-        enable_elect: false, // see `election`
+        // A flat series, so that the pause after a failed call does not grow.
+        backoff: Some("100ms 100ms 100ms".to_owned()),
+        // See `election`. A restarted leader would otherwise skip the pre-vote, and depose its successor.
+        enable_elect: false,
+        enable_leader_restore: Some(false),
         ..openraft::Config::default()
     };
     config.validate().map_err(|e| StartError::Timers(e.to_string()))

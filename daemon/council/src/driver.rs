@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use isochrone_ident::NodeId;
+use openraft::rt::WatchReceiver;
 use openraft::{ChangeMembers, ServerState};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -73,7 +74,7 @@ impl LeaderDriver {
     }
 
     async fn reconcile(&mut self) {
-        let metrics = self.proposer.raft.metrics().borrow().clone();
+        let metrics = self.proposer.raft.metrics().borrow_watched().clone();
         let state = self.proposer.sender.published.state();
         self.track_absences(&state);
         self.epochs.observe(&state);

@@ -18,17 +18,19 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use isochrone_ident::{NodeId, lock};
-use openraft::ServerState;
+use openraft::rt::WatchReceiver;
+use openraft::{Instant as _, ServerState};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::command::Member;
 use crate::message::{CouncilRequest, CouncilResponse, PreVote};
 use crate::meters::CouncilMeters;
 use crate::network::CouncilSender;
 use crate::options::{CouncilOptions, Timers};
-use crate::raft::{CouncilRaft, RaftMetrics};
+use crate::raft::{CouncilRaft, RaftMetrics, RaftTypes};
 
 /// When this node last heard from the leader or a candidate.
 #[derive(Clone, Default)]
@@ -75,7 +77,7 @@ impl LeaderContact {
 /// Whether this node is the leader and a majority acknowledged it within `lease`, so that it may accept proposals. A sole voter or a
 /// newly elected leader always may.
 pub(crate) fn is_active_leader(metrics: &RaftMetrics, lease: Duration) -> bool {
-    let answered = || metrics.millis_since_quorum_ack.is_none_or(|millis| u128::from(millis) <= lease.as_millis());
+    let answered = || metrics.last_quorum_acked.is_none_or(|at| at.elapsed() <= lease);
     let alone = || metrics.membership_config.voter_ids().count() == 1;
     metrics.state == ServerState::Leader && (alone() || answered())
 }
@@ -89,11 +91,11 @@ pub(crate) fn grants_pre_vote(
     from: NodeId,
     pre_vote: &PreVote,
 ) -> bool {
-    let metrics = raft.metrics().borrow().clone();
+    let metrics = raft.metrics().borrow_watched().clone();
     if is_active_leader(&metrics, timers.lease) || leader_contact.leader_within(timers.lease) {
         return false;
     }
-    let last = raft.data_metrics().borrow().last_log;
+    let last = raft.data_metrics().borrow_watched().last_log;
     let mine_first = leader_contact.is_pre_voting() && metrics.id > from && last == pre_vote.last;
     pre_vote.term >= metrics.current_term && pre_vote.last >= last && !mine_first
 }
@@ -131,7 +133,7 @@ impl ElectionTimer {
     pub(crate) async fn run(mut self, mut stop: watch::Receiver<bool>) {
         let metrics = self.raft.metrics();
         loop {
-            let now = metrics.borrow().clone();
+            let now = metrics.borrow_watched().clone();
             if let Err(fatal) = &now.running_state {
                 return self.on_raft_stopped(fatal, &stop);
             }
@@ -144,7 +146,7 @@ impl ElectionTimer {
         }
     }
 
-    fn on_raft_stopped(&self, why: &openraft::error::Fatal<NodeId>, stop: &watch::Receiver<bool>) {
+    fn on_raft_stopped(&self, why: &openraft::errors::Fatal<RaftTypes>, stop: &watch::Receiver<bool>) {
         if !*stop.borrow() {
             (self.options.on_fatal)(format!("council engine: {why}"));
         }
@@ -154,7 +156,7 @@ impl ElectionTimer {
     async fn tick(&mut self, metrics: &RaftMetrics) -> Duration {
         self.measure(metrics);
         let heartbeat = self.options.timers.heartbeat;
-        let votes = metrics.membership_config.voter_ids().any(|node| node == self.me);
+        let votes = is_voter(metrics, &self.options.me);
         match metrics.state {
             ServerState::Leader => {
                 let _ = self.raft.trigger().heartbeat().await; // fails only when the engine has stopped, which the next tick sees
@@ -214,12 +216,12 @@ impl ElectionTimer {
     async fn elect(&self, metrics: &RaftMetrics) {
         tracing::info!(term = metrics.current_term + 1, "starting a council election");
         self.meters.elections.increment(1);
-        let _ = self.raft.trigger().elect().await; // fails only when the engine has stopped, which the next tick sees
+        let _ = self.raft.trigger().elect(false).await; // fails only when the engine has stopped, which the next tick sees
     }
 
     /// Whether a majority of each current configuration would vote for this node.
     async fn pre_vote(&self, metrics: &RaftMetrics) -> bool {
-        let last = self.raft.data_metrics().borrow().last_log;
+        let last = self.raft.data_metrics().borrow_watched().last_log;
         let request = CouncilRequest::Canvass(PreVote { term: metrics.current_term + 1, last });
         let configs = metrics.membership_config.membership().get_joint_config().clone();
         let others: BTreeSet<NodeId> = configs.iter().flatten().copied().filter(|&n| n != self.me).collect();
@@ -262,6 +264,13 @@ impl ElectionTimer {
     fn election_timeout(&mut self) -> Duration {
         self.options.timers.lease + self.round_trip() / 2 + self.random()
     }
+}
+
+/// Whether this daemon may start an election (Q15). A daemon that lost its disk replays memberships that name its node with the lost store.
+/// If it took that vote for its own, the former bootstrap node would elect itself alone, and fork the log.
+pub(crate) fn is_voter(metrics: &RaftMetrics, me: &Member) -> bool {
+    let membership = metrics.membership_config.membership();
+    membership.voter_ids().any(|node| node == me.node) && membership.get_node(&me.node).is_some_and(|node| node.store == me.store)
 }
 
 fn is_sole_voter(me: NodeId, metrics: &RaftMetrics) -> bool {

@@ -1,11 +1,7 @@
 //! Assembles an incoming snapshot from its chunks, and validates it before the engine installs it.
 
-use std::io::Cursor;
-
-use openraft::error::{InstallSnapshotError, SnapshotMismatch};
-use openraft::{Snapshot, SnapshotSegmentId};
-
-use crate::raft::{CouncilVote, InstallRequest, RaftTypes, SnapshotMeta};
+use crate::message::{InstallError, InstallRequest};
+use crate::raft::{CouncilVote, Snapshot, SnapshotMeta};
 use crate::storage;
 
 /// What to do with a chunk.
@@ -13,9 +9,9 @@ pub(crate) enum ChunkVerdict {
     /// More chunks follow.
     Part,
     /// The snapshot is complete and valid.
-    Whole(Snapshot<RaftTypes>),
+    Whole(Snapshot),
     /// The chunk does not continue the buffered snapshot, so the sender must restart.
-    Mismatch(InstallSnapshotError),
+    Mismatch(InstallError),
     /// The snapshot is rejected.
     Refused(&'static str),
 }
@@ -36,10 +32,7 @@ impl IncomingSnapshot {
         }
         let expected = if self.from.as_ref() == Some(&source) { self.bytes.len() as u64 } else { 0 };
         if self.from.as_ref() != Some(&source) || chunk.offset != expected {
-            let id = source.1.snapshot_id;
-            let segment = |offset| SnapshotSegmentId { id: id.clone(), offset };
-            let mismatch = SnapshotMismatch { expect: segment(expected), got: segment(chunk.offset) };
-            return ChunkVerdict::Mismatch(InstallSnapshotError::SnapshotMismatch(mismatch));
+            return ChunkVerdict::Mismatch(InstallError::mismatch(expected, chunk.offset));
         }
         if self.bytes.len() + chunk.data.len() > bytes_max {
             *self = Self::default();
@@ -52,7 +45,7 @@ impl IncomingSnapshot {
     fn finish(&mut self, meta: SnapshotMeta) -> ChunkVerdict {
         let bytes = std::mem::take(self).bytes;
         if storage::is_valid_snapshot(&bytes) {
-            ChunkVerdict::Whole(Snapshot { meta, snapshot: Box::new(Cursor::new(bytes)) })
+            ChunkVerdict::Whole(Snapshot { meta, snapshot: bytes })
         } else {
             ChunkVerdict::Refused("the snapshot doesn't decode")
         }

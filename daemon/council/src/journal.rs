@@ -237,7 +237,7 @@ fn checksum(key: &[u8], body: &[u8]) -> [u8; 8] {
 
 pub(crate) fn seal<T: Serialize>(key: &[u8], value: &T) -> Result<Vec<u8>, JournalError> {
     let row = vec![0; HEADER_BYTES];
-    let mut row = postcard::to_extend(value, row)
+    let mut row = postcard::serialize_with_flavor(value, row)
         .map_err(|_| JournalError::Corrupt { row: String::from_utf8_lossy(key).into_owned(), why: "can't be encoded" })?;
     row[0] = FORMAT;
     let sum = checksum(key, &row[HEADER_BYTES..]);
@@ -273,10 +273,11 @@ mod tests {
     use std::sync::Mutex;
 
     use isochrone_ident::NodeId;
-    use openraft::{CommittedLeaderId, EntryPayload};
+    use openraft::EntryPayload;
     use redb::backends::InMemoryBackend;
 
     use super::*;
+    use crate::raft::LeaderId;
 
     fn database() -> Database {
         Database::builder().create_with_backend(InMemoryBackend::new()).unwrap()
@@ -287,7 +288,7 @@ mod tests {
     }
 
     fn id(index: u64) -> LogId {
-        LogId::new(CommittedLeaderId::new(1, NodeId(1)), index)
+        LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, index)
     }
 
     fn blank(index: u64) -> CouncilEntry {

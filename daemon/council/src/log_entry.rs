@@ -1,6 +1,7 @@
 //! The payload of a log entry. The public [`Command`] is released and cannot gain variants, so the log has a type of its own.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use isochrone_ident::{ClusterName, Epoch, NodeId, Slot, StoreId};
 use isochrone_placement::{Policy, PolicyAssignments, SlotTable};
@@ -13,6 +14,12 @@ use crate::command::{Command, CouncilId, Member, RequestId, SlotClass, Tables};
 pub(crate) struct LogProposal {
     pub(crate) request: RequestId,
     pub(crate) command: LogCommand,
+}
+
+impl fmt::Display for LogProposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.command.name())
+    }
 }
 
 /// The tables of one epoch.

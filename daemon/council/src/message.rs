@@ -11,10 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{CouncilId, Member, Outcome};
 use crate::log_entry::LogProposal;
-use crate::raft::{
-    AppendRequest, AppendResponse, CouncilEntry, CouncilMembership, CouncilVote, InstallError, InstallRequest, InstallResponse, LogId,
-    VoteRequest, VoteResponse,
-};
+use crate::raft::{AppendRequest, CouncilEntry, CouncilMembership, CouncilVote, LogId, SnapshotMeta, VoteResponse};
 
 /// Version of the messages.
 const FORMAT: u8 = 1;
@@ -51,6 +48,24 @@ pub(crate) enum CouncilRequest {
     State,
 }
 
+/// A candidate's request for a vote.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct VoteRequest {
+    pub(crate) vote: CouncilVote,
+    pub(crate) last_log_id: Option<LogId>,
+}
+
+/// One chunk of a snapshot.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct InstallRequest {
+    pub(crate) vote: CouncilVote,
+    pub(crate) meta: SnapshotMeta,
+    pub(crate) offset: u64,
+    pub(crate) data: Vec<u8>,
+    /// Whether this is the last chunk.
+    pub(crate) done: bool,
+}
+
 /// A follower's check of whether it would win an election.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct PreVote {
@@ -67,6 +82,49 @@ pub(crate) enum CouncilResponse {
     Canvass { granted: bool },
     Proposal(ProposalResult),
     State(Box<crate::state::ClusterState>),
+}
+
+/// The response to `AppendEntries`.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum AppendResponse {
+    /// The follower has all entries of the request.
+    Success,
+    /// The follower has the entries up to this one.
+    PartialSuccess(Option<LogId>),
+    /// The follower lacks the entry that precedes those of the request.
+    Conflict,
+    HigherVote(CouncilVote),
+}
+
+/// The receiver's vote after a chunk. If it is higher than the sender's, the chunk was ignored.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct InstallResponse {
+    pub(crate) vote: CouncilVote,
+}
+
+/// Why a chunk was rejected. The nesting and the empty ids are those of release 0.5.0, which sent an error type of openraft 0.9.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum InstallError {
+    Api(ChunkError),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum ChunkError {
+    /// The chunk does not continue what the receiver has, so the sender must restart.
+    SnapshotMismatch { expect: ChunkPosition, got: ChunkPosition },
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ChunkPosition {
+    id: String,
+    offset: u64,
+}
+
+impl InstallError {
+    pub(crate) fn mismatch(expected_offset: u64, offset: u64) -> Self {
+        let position = |offset| ChunkPosition { id: String::new(), offset };
+        Self::Api(ChunkError::SnapshotMismatch { expect: position(expected_offset), got: position(offset) })
+    }
 }
 
 /// The result of a proposal that was sent to another daemon.
@@ -92,7 +150,7 @@ pub(crate) enum MalformedCouncilMessage {
 }
 
 pub(crate) fn encode_request(header: CouncilHeader, request: &CouncilRequest) -> Result<Vec<u8>, MalformedCouncilMessage> {
-    postcard::to_extend(&(header, request), vec![FORMAT]).map_err(|_| MalformedCouncilMessage::Decode)
+    postcard::serialize_with_flavor(&(header, request), vec![FORMAT]).map_err(|_| MalformedCouncilMessage::Decode)
 }
 
 pub(crate) fn decode_request(from: NodeId, bytes: &[u8]) -> Result<(CouncilHeader, CouncilRequest), MalformedCouncilMessage> {
@@ -102,7 +160,7 @@ pub(crate) fn decode_request(from: NodeId, bytes: &[u8]) -> Result<(CouncilHeade
 }
 
 pub(crate) fn encode_response(response: &CouncilResponse) -> Result<Vec<u8>, MalformedCouncilMessage> {
-    postcard::to_extend(response, vec![FORMAT]).map_err(|_| MalformedCouncilMessage::Decode)
+    postcard::serialize_with_flavor(response, vec![FORMAT]).map_err(|_| MalformedCouncilMessage::Decode)
 }
 
 pub(crate) fn decode_response(bytes: &[u8]) -> Result<CouncilResponse, MalformedCouncilMessage> {
@@ -189,12 +247,11 @@ fn check_membership(membership: &CouncilMembership) -> Result<(), MalformedCounc
 #[cfg(test)]
 #[allow(clippy::unwrap_used)] // a panic is how a test reports failure
 mod tests {
-    use openraft::CommittedLeaderId;
-
     use super::*;
+    use crate::raft::LeaderId;
 
     fn append(indices: &[u64], prev: Option<u64>) -> CouncilRequest {
-        let id = |index| LogId::new(CommittedLeaderId::new(2, NodeId(1)), index);
+        let id = |index| LogId::new(LeaderId { term: 2, node_id: NodeId(1) }, index);
         CouncilRequest::Append(AppendRequest {
             vote: CouncilVote::new_committed(2, NodeId(1)),
             prev_log_id: prev.map(id),
@@ -227,7 +284,7 @@ mod tests {
 
     #[test]
     fn a_term_that_could_overflow_is_refused() {
-        let request = CouncilRequest::Vote(VoteRequest::new(CouncilVote::new(u64::MAX, NodeId(1)), None));
+        let request = CouncilRequest::Vote(VoteRequest { vote: CouncilVote::new(u64::MAX, NodeId(1)), last_log_id: None });
         assert!(matches!(verdict(1, &request), Some(MalformedCouncilMessage::Rule(_))));
     }
 

@@ -6,14 +6,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use isochrone_ident::{NodeId, StoreId};
-use openraft::error::{InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError};
-use openraft::network::{RPCOption, RaftNetwork, RaftNetworkFactory};
-use openraft::{LogId, Vote};
-use tokio::time::Instant;
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::raft::{AppendError, SnapshotResponse};
 
-use crate::message::{CouncilHeader, CouncilRequest, CouncilResponse, decode_response, encode_request};
+use crate::message::{
+    AppendResponse, CouncilHeader, CouncilRequest, CouncilResponse, InstallRequest, VoteRequest, decode_response, encode_request,
+};
 use crate::options::Observations;
-use crate::raft::{AppendRequest, AppendResponse, InstallRequest, InstallResponse, RaftNode, RaftTypes, VoteRequest, VoteResponse};
+use crate::raft::{AppendRequest, AppendResult, CouncilVote, LogId, RaftNode, RaftTypes, Snapshot, VoteResponse};
 use crate::storage::PublishedState;
 
 /// Carries council messages to other members. The response comes from that member's [`crate::Council::handle`].
@@ -43,9 +44,6 @@ impl WireError {
         matches!(self, Self::Unsent(_) | Self::Refused(_))
     }
 }
-
-/// The minimum time before a failed call is reported to the engine, which retries immediately.
-const FAILURE_DELAY: Duration = Duration::from_millis(100);
 
 /// Sends this member's council requests.
 #[derive(Clone)]
@@ -100,59 +98,87 @@ pub(crate) struct RaftPeer {
 }
 
 /// The leader's vote, the last entry that was sent, and the last one that was known to be committed.
-type AppendPosition = (Vote<NodeId>, Option<LogId<NodeId>>, Option<LogId<NodeId>>);
+type AppendPosition = (CouncilVote, Option<LogId>, Option<LogId>);
 
-type RpcError<E = openraft::error::Infallible> = RPCError<NodeId, RaftNode, RaftError<NodeId, E>>;
+/// Every failure is reported as `Unreachable`, because the engine retries the other kinds without a pause.
+type CallError = Unreachable<RaftTypes>;
+
+fn unexpected_response() -> CallError {
+    Unreachable::from_string("unexpected response")
+}
 
 impl RaftPeer {
-    /// Sends a request, and extracts the expected response with `pick`. An error is returned no sooner than [`FAILURE_DELAY`]. It is never
-    /// `Unreachable`, because the engine's backoff for that error cannot be seeded.
-    async fn call<T, E>(
-        &self,
-        request: CouncilRequest,
-        option: &RPCOption,
-        pick: impl FnOnce(CouncilResponse) -> Option<T>,
-    ) -> Result<T, RpcError<E>>
-    where
-        E: std::error::Error,
-    {
-        let begun = Instant::now();
-        let error = match self.sender.call_store(self.target, Some(self.target_node.store), &request, option.hard_ttl()).await.map(pick) {
-            Ok(Some(response)) => return Ok(response),
-            Ok(None) => WireError::Unknown("unexpected response type".into()),
-            Err(error) => error,
-        };
-        tokio::time::sleep_until(begun + FAILURE_DELAY).await;
-        Err(RPCError::Network(NetworkError::new(&error)))
+    async fn call(&self, request: CouncilRequest, option: &RPCOption) -> Result<CouncilResponse, CallError> {
+        let response = self.sender.call_store(self.target, Some(self.target_node.store), &request, option.hard_ttl()).await;
+        response.map_err(|error| Unreachable::new(&error))
+    }
+
+    /// Sends a snapshot in chunks, and returns the member's vote. After a failure, the engine starts again with the first chunk.
+    async fn send_snapshot(&self, vote: CouncilVote, snapshot: &Snapshot, option: &RPCOption) -> Result<CouncilVote, CallError> {
+        let mut offset = 0;
+        for data in snapshot.snapshot.chunks(option.snapshot_chunk_size().unwrap_or(usize::MAX)) {
+            let done = offset + data.len() == snapshot.snapshot.len();
+            let chunk = InstallRequest { vote, meta: snapshot.meta.clone(), offset: offset as u64, data: data.to_vec(), done };
+            match self.call(CouncilRequest::Install(chunk), option).await? {
+                CouncilResponse::Install(Ok(response)) if done || response.vote > vote => return Ok(response.vote),
+                CouncilResponse::Install(Ok(_)) => offset += data.len(),
+                CouncilResponse::Install(Err(_)) => return Err(Unreachable::from_string("the member lacks the preceding snapshot chunks")),
+                _ => return Err(unexpected_response()),
+            }
+        }
+        Err(Unreachable::from_string("the snapshot is empty"))
     }
 }
 
-impl RaftNetwork<RaftTypes> for RaftPeer {
-    async fn append_entries(&mut self, rpc: AppendRequest, option: RPCOption) -> Result<AppendResponse, RpcError> {
-        let pick = |response| if let CouncilResponse::Append(response) = response { Some(response) } else { None };
-        let position = (rpc.vote, rpc.entries.last().map_or(rpc.prev_log_id, |entry| Some(entry.log_id)), rpc.leader_commit);
+impl RaftNetworkV2<RaftTypes> for RaftPeer {
+    type SnapshotData = Vec<u8>;
+
+    async fn append_entries(&mut self, rpc: AppendRequest, option: RPCOption) -> Result<AppendResult, RPCError<RaftTypes>> {
+        let previous = rpc.prev_log_id;
+        let last = rpc.last_log_id();
+        let position = (rpc.vote, last, rpc.leader_commit);
         // A learner starts no election, so it needs no heartbeats. Each would keep an on-demand connection open (M16).
         let is_idle_learner = || self.sender.observations.has_sparse_mesh() && !self.sender.published.state().voters.contains(&self.target);
         if self.acknowledged == Some(position) && is_idle_learner() {
-            return Ok(AppendResponse::Success);
+            return Ok(Ok(last));
         }
-        let response = self.call(CouncilRequest::Append(rpc), &option, pick).await;
-        self.acknowledged = matches!(response, Ok(AppendResponse::Success)).then_some(position);
-        response
+        self.acknowledged = None;
+        let CouncilResponse::Append(response) = self.call(CouncilRequest::Append(rpc), &option).await? else {
+            return Err(unexpected_response().into());
+        };
+        match response {
+            AppendResponse::Success => {
+                self.acknowledged = Some(position);
+                Ok(Ok(last))
+            }
+            AppendResponse::PartialSuccess(matching) => Ok(Ok(matching)),
+            AppendResponse::Conflict => {
+                let log_id = previous.ok_or_else(unexpected_response)?;
+                Ok(Err(AppendError::Conflict { log_id, hint: None }))
+            }
+            AppendResponse::HigherVote(vote) => Ok(Err(AppendError::HigherVote(vote))),
+        }
     }
 
-    async fn install_snapshot(
+    async fn full_snapshot(
         &mut self,
-        rpc: InstallRequest,
+        vote: CouncilVote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
-    ) -> Result<InstallResponse, RpcError<InstallSnapshotError>> {
-        let pick = |response| if let CouncilResponse::Install(response) = response { Some(response) } else { None };
-        let response = self.call(CouncilRequest::Install(rpc), &option, pick).await?;
-        response.map_err(|error| RPCError::RemoteError(RemoteError::new(self.target, error)))
+    ) -> Result<SnapshotResponse<RaftTypes>, StreamingError<RaftTypes>> {
+        tokio::select! {
+            biased;
+            closed = cancel => Err(closed.into()),
+            sent = self.send_snapshot(vote, &snapshot, &option) => Ok(SnapshotResponse::new(sent?)),
+        }
     }
 
-    async fn vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, RpcError> {
-        let pick = |response| if let CouncilResponse::Vote(response) = response { Some(response) } else { None };
-        self.call(CouncilRequest::Vote(rpc), &option, pick).await
+    async fn vote(&mut self, rpc: openraft::raft::VoteRequest<RaftTypes>, option: RPCOption) -> Result<VoteResponse, RPCError<RaftTypes>> {
+        let request = VoteRequest { vote: rpc.vote, last_log_id: rpc.last_log_id };
+        match self.call(CouncilRequest::Vote(request), &option).await? {
+            CouncilResponse::Vote(response) => Ok(response),
+            _ => Err(unexpected_response().into()),
+        }
     }
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use isochrone_ident::{Epoch, NodeId};
 use openraft::ServerState;
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::errors::{ClientWriteError, RaftError};
+use openraft::rt::WatchReceiver;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -101,7 +102,7 @@ impl CommandProposer {
     async fn propose_with_retries(&self, proposal: &LogProposal, until: Instant) -> Result<Applied, ProposeError> {
         let (mut unknown, mut hint) = (false, None);
         loop {
-            if self.raft.metrics().borrow().running_state.is_err() {
+            if self.raft.metrics().borrow_watched().running_state.is_err() {
                 return Err(if unknown { ProposeError::OutcomeUnknown } else { ProposeError::Stopped });
             }
             match self.try_once(proposal, hint, until).await {
@@ -139,7 +140,7 @@ impl CommandProposer {
 
     /// Commits a proposal if this node is the leader. Otherwise the proposal has no effect.
     pub(crate) async fn propose_locally(&self, proposal: LogProposal, until: Instant) -> ProposalResult {
-        let metrics = self.raft.metrics().borrow().clone();
+        let metrics = self.raft.metrics().borrow_watched().clone();
         if !is_active_leader(&metrics, self.options.timers.lease) {
             return ProposalResult::NotLeader(metrics.current_leader.filter(|&leader| leader != self.options.me.node));
         }
@@ -188,7 +189,7 @@ impl CommandProposer {
     /// Returns the current leader: this node if it still has its quorum, or another node that was heard from recently. A
     /// learner in a sparse mesh relies on gossip instead.
     pub(crate) fn leader(&self) -> Option<NodeId> {
-        let metrics = self.raft.metrics().borrow().clone();
+        let metrics = self.raft.metrics().borrow_watched().clone();
         let lease = self.options.timers.lease;
         if metrics.state == ServerState::Leader {
             return is_active_leader(&metrics, lease).then_some(self.options.me.node);
@@ -202,7 +203,7 @@ impl CommandProposer {
     /// Waits up to `max_wait` for this node to become the leader, and returns whether it did.
     pub(crate) async fn wait_to_lead(&self, max_wait: Duration) -> bool {
         let mut metrics = self.raft.metrics();
-        let leads = metrics.wait_for(|m| m.state == ServerState::Leader && m.current_leader == Some(self.options.me.node));
+        let leads = metrics.wait_until(|m| m.state == ServerState::Leader && m.current_leader == Some(self.options.me.node));
         timeout(max_wait, leads).await.is_ok_and(|led| led.is_ok())
     }
 }

@@ -22,7 +22,6 @@ use std::sync::Arc;
 
 use isochrone_ident::{NodeId, Slot, StoreId};
 use isochrone_placement::Cut;
-use openraft::CommittedLeaderId;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use redb::Database;
@@ -31,7 +30,7 @@ use serde::{Deserialize, Serialize};
 use crate::command::{CouncilId, Member, Outcome, Refusal};
 use crate::journal::{JournalError, RaftJournal, StoredSnapshot, open, seal};
 use crate::meters::CouncilMeters;
-use crate::raft::{CouncilMembership, CouncilVote, LogId, RaftNode, SnapshotMeta, StoredMembership};
+use crate::raft::{CouncilMembership, CouncilVote, LeaderId, LogId, RaftNode, SnapshotMeta, StoredMembership};
 use crate::state::ClusterState;
 use crate::storage::{encode_snapshot, replay};
 use crate::tables::give_up_command;
@@ -235,12 +234,12 @@ fn give_up(state: &mut ClusterState, lost: &BTreeSet<NodeId>) -> Result<(), Refu
 
 /// Builds the new council's first snapshot. It is one entry and one term past the old log, and has `me` as the only voter.
 fn found(state: &mut ClusterState, last: LogId, me: NodeId) -> Result<StoredSnapshot, JournalError> {
-    let first = LogId::new(CommittedLeaderId::new(last.leader_id.term + 1, me), last.index + 1);
+    let first = LogId::new(LeaderId { term: last.leader_id.term + 1, node_id: me }, last.index + 1);
     state.voters = BTreeSet::from([me]);
     state.applied = first.index;
     let seats: BTreeMap<NodeId, RaftNode> = store_of(state, me).map(|store| (me, RaftNode { store })).into_iter().collect();
-    let membership = StoredMembership::new(Some(first), CouncilMembership::new(vec![state.voters.clone()], seats));
-    let meta = SnapshotMeta { last_log_id: Some(first), last_membership: membership, snapshot_id: format!("recovered-{first}") };
+    let membership = StoredMembership::new(Some(first), CouncilMembership::from(seats));
+    let meta = SnapshotMeta { last_log_id: Some(first), last_membership: membership };
     Ok(StoredSnapshot { meta, bytes: encode_snapshot(state)? })
 }
 

@@ -3,34 +3,27 @@
 //! The state itself is kept in memory. At startup it is rebuilt from the newest snapshot and the committed log after it.
 
 use std::fmt::Debug;
-use std::io::Cursor;
+use std::io;
 use std::ops::RangeBounds;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use futures_util::{Stream, TryStreamExt};
 use isochrone_placement::{PolicyTables, StrongTables};
-use openraft::storage::{LogFlushed, RaftLogStorage, RaftStateMachine, Snapshot};
-use openraft::{AnyError, EntryPayload, LogState, OptionalSend, RaftLogReader, RaftSnapshotBuilder, StorageIOError};
+use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
+use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader, RaftSnapshotBuilder};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::command::Outcome;
 use crate::journal::{JournalError, RaftJournal, StoredSnapshot};
 use crate::meters::CouncilMeters;
-use crate::raft::{CouncilEntry, CouncilVote, LogId, RaftTypes, SnapshotMeta, StoredMembership};
+use crate::raft::{CouncilEntry, CouncilVote, LogId, RaftTypes, Snapshot, SnapshotMeta, StoredMembership};
 use crate::state::{ClusterState, Retired};
 use crate::strong::StrongReplicas;
-use isochrone_ident::NodeId;
-
-type StorageError = openraft::StorageError<NodeId>;
-type IoError = StorageIOError<NodeId>;
 
 /// The maximum size of a batch of log entries to read and send. A larger entry is sent on its own.
 const BATCH_BYTES_MAX: u64 = 512 * 1024;
-
-fn source(error: &JournalError) -> AnyError {
-    AnyError::new(error)
-}
 
 /// Vote and log.
 #[derive(Clone)]
@@ -48,21 +41,25 @@ impl RaftLogReader<RaftTypes> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<CouncilEntry>, StorageError> {
-        Ok(self.journal.entries(range).map_err(|e| IoError::read_logs(source(&e)))?)
+    ) -> io::Result<Vec<CouncilEntry>> {
+        self.journal.entries(range).map_err(io::Error::other)
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<CouncilEntry>, StorageError> {
-        Ok(self.journal.entries_within(start..end, BATCH_BYTES_MAX).map_err(|e| IoError::read_logs(source(&e)))?)
+    async fn read_vote(&mut self) -> io::Result<Option<CouncilVote>> {
+        self.journal.vote().map_err(io::Error::other)
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<CouncilEntry>> {
+        self.journal.entries_within(start..end, BATCH_BYTES_MAX).map_err(io::Error::other)
     }
 }
 
 impl RaftLogStorage<RaftTypes> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<RaftTypes>, StorageError> {
-        let purged = self.journal.purged().map_err(|e| IoError::read_logs(source(&e)))?;
-        let last = self.journal.last().map_err(|e| IoError::read_logs(source(&e)))?;
+    async fn get_log_state(&mut self) -> io::Result<LogState<RaftTypes>> {
+        let purged = self.journal.purged().map_err(io::Error::other)?;
+        let last = self.journal.last().map_err(io::Error::other)?;
         Ok(LogState { last_purged_log_id: purged, last_log_id: last })
     }
 
@@ -70,38 +67,34 @@ impl RaftLogStorage<RaftTypes> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &CouncilVote) -> Result<(), StorageError> {
-        Ok(self.journal.save_vote(vote).map_err(|e| IoError::write_vote(source(&e)))?)
+    async fn save_vote(&mut self, vote: &CouncilVote) -> io::Result<()> {
+        self.journal.save_vote(vote).map_err(io::Error::other)
     }
 
-    async fn read_vote(&mut self) -> Result<Option<CouncilVote>, StorageError> {
-        Ok(self.journal.vote().map_err(|e| IoError::read_vote(source(&e)))?)
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        self.journal.save_committed(committed).map_err(io::Error::other)
     }
 
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        Ok(self.journal.save_committed(committed).map_err(|e| IoError::write_logs(source(&e)))?)
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
+        self.journal.committed().map_err(io::Error::other)
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        Ok(self.journal.committed().map_err(|e| IoError::read_logs(source(&e)))?)
-    }
-
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<RaftTypes>) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<RaftTypes>) -> io::Result<()>
     where
         I: IntoIterator<Item = CouncilEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        self.journal.append(entries).map_err(|e| IoError::write_logs(source(&e)))?;
-        callback.log_io_completed(Ok(()));
+        self.journal.append(entries).map_err(io::Error::other)?;
+        callback.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        Ok(self.journal.truncate(log_id.index).map_err(|e| IoError::write_logs(source(&e)))?)
+    async fn truncate_after(&mut self, last_kept: Option<LogId>) -> io::Result<()> {
+        self.journal.truncate(last_kept.map_or(0, |id| id.index + 1)).map_err(io::Error::other)
     }
 
-    async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        Ok(self.journal.purge(log_id).map_err(|e| IoError::write_logs(source(&e)))?)
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
+        self.journal.purge(log_id).map_err(io::Error::other)
     }
 }
 
@@ -177,8 +170,7 @@ impl VersionedSnapshot {
 }
 
 pub(crate) fn encode_snapshot(state: &ClusterState) -> Result<Vec<u8>, JournalError> {
-    postcard::to_allocvec(&VersionedSnapshot::of(state))
-        .map_err(|_| JournalError::Corrupt { row: "snapshot".into(), why: "can't be encoded" })
+    postcard::to_vec(&VersionedSnapshot::of(state)).map_err(|_| JournalError::Corrupt { row: "snapshot".into(), why: "can't be encoded" })
 }
 
 pub(crate) fn decode_snapshot(bytes: &[u8]) -> Result<ClusterState, InvalidSnapshot> {
@@ -244,8 +236,7 @@ impl CouncilMachine {
 
     fn encode_snapshot(&self) -> Result<StoredSnapshot, JournalError> {
         let bytes = encode_snapshot(&self.state)?;
-        let snapshot_id = self.last_applied.map_or_else(String::new, |id| id.to_string());
-        let meta = SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone(), snapshot_id };
+        let meta = SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() };
         Ok(StoredSnapshot { meta, bytes })
     }
 }
@@ -261,57 +252,64 @@ pub(crate) fn replay(journal: &RaftJournal, first: ClusterState) -> Result<Clust
 }
 
 impl RaftStateMachine<RaftTypes> for CouncilMachine {
+    type SnapshotData = Vec<u8>;
     type SnapshotBuilder = SnapshotWriter;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok((self.last_applied, self.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Option<Outcome>>, StorageError>
+    /// Publishes the state before it responds, so that a proposer finds its change there.
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = CouncilEntry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<RaftTypes>>> + Unpin + OptionalSend,
     {
-        let outcomes = entries.into_iter().map(|entry| self.apply_one(entry)).collect();
+        let mut responses = Vec::new();
+        while let Some((entry, responder)) = entries.try_next().await? {
+            let outcome = self.apply_one(entry);
+            if let Some(responder) = responder {
+                responses.push((responder, outcome));
+            }
+        }
         self.published.publish(&self.state);
         self.meters.applied(self.state.applied);
-        Ok(outcomes)
+        for (responder, outcome) in responses {
+            responder.send(outcome);
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotWriter {
-        SnapshotWriter { journal: self.journal.clone(), frozen: self.encode_snapshot().map_err(|e| source(&e)) }
+        SnapshotWriter { journal: self.journal.clone(), frozen: self.encode_snapshot().map_err(Arc::new) }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, StorageError> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Box<Cursor<Vec<u8>>>) -> Result<(), StorageError> {
-        let failed = |e: &JournalError| IoError::write_snapshot(Some(meta.signature()), source(e));
-        let kept = StoredSnapshot { meta: meta.clone(), bytes: snapshot.into_inner() };
-        self.restore(&kept.meta, &kept.bytes).map_err(|e| failed(&e))?;
-        self.journal.save_snapshot(&kept).map_err(|e| failed(&e))?;
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, bytes: Vec<u8>) -> io::Result<()> {
+        let kept = StoredSnapshot { meta: meta.clone(), bytes };
+        self.restore(&kept.meta, &kept.bytes).map_err(io::Error::other)?;
+        self.journal.save_snapshot(&kept).map_err(io::Error::other)?;
         self.meters.installed();
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<RaftTypes>>, StorageError> {
-        let kept = self.journal.snapshot().map_err(|e| IoError::read_snapshot(None, source(&e)))?;
-        Ok(kept.map(|kept| Snapshot { meta: kept.meta, snapshot: Box::new(Cursor::new(kept.bytes)) }))
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        let kept = self.journal.snapshot().map_err(io::Error::other)?;
+        Ok(kept.map(|kept| Snapshot { meta: kept.meta, snapshot: kept.bytes }))
     }
 }
 
 /// Persists a snapshot that was serialized when the builder was created.
 pub(crate) struct SnapshotWriter {
     journal: RaftJournal,
-    frozen: Result<StoredSnapshot, AnyError>,
+    frozen: Result<StoredSnapshot, Arc<JournalError>>,
 }
 
 impl RaftSnapshotBuilder<RaftTypes> for SnapshotWriter {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<RaftTypes>, StorageError> {
-        let kept = self.frozen.clone().map_err(|e| IoError::write_snapshot(None, e))?;
-        self.journal.save_snapshot(&kept).map_err(|e| IoError::write_snapshot(None, source(&e)))?;
-        Ok(Snapshot { meta: kept.meta, snapshot: Box::new(Cursor::new(kept.bytes)) })
+    type SnapshotData = Vec<u8>;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        let kept = self.frozen.clone().map_err(io::Error::other)?;
+        self.journal.save_snapshot(&kept).map_err(io::Error::other)?;
+        Ok(Snapshot { meta: kept.meta, snapshot: kept.bytes })
     }
 }
 
@@ -326,7 +324,7 @@ mod tests {
     fn snapshots_of_earlier_versions_still_read() {
         let state = ClusterState::new(ClusterName::new("c").unwrap());
         for frozen in [VersionedSnapshot::V1(state.clone()), VersionedSnapshot::V2(state.clone(), Retired::new())] {
-            assert_eq!(decode_snapshot(&postcard::to_allocvec(&frozen).unwrap()), Ok(state.clone()));
+            assert_eq!(decode_snapshot(&postcard::to_vec(&frozen).unwrap()), Ok(state.clone()));
         }
         assert_eq!(decode_snapshot(&encode_snapshot(&state).unwrap()), Ok(state));
         assert_eq!(decode_snapshot(&[9, 9, 9]), Err(InvalidSnapshot));

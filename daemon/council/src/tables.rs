@@ -229,6 +229,6 @@ pub(crate) fn candidates<'a>(members: impl IntoIterator<Item = &'a Member>) -> V
 fn basis(candidates: &[Candidate], weights: &RegionWeights, width: u8) -> u64 {
     #[derive(Serialize)]
     struct Basis<'a>(&'a [Candidate], &'a RegionWeights, u8);
-    let bytes = postcard::to_allocvec(&Basis(candidates, weights, width)).unwrap_or_default(); // plain values: always encodes
+    let bytes = postcard::to_vec(&Basis(candidates, weights, width)).unwrap_or_default(); // plain values: always encodes
     xxh3_64(&bytes).max(1)
 }

@@ -83,7 +83,7 @@ impl BodyBudget {
         // A sole holder may use the whole budget, which no single body exceeds.
         let is_alone = |left: u64| left + all - bytes == *bytes_max;
         let take = |left: u64| left.checked_sub(bytes).filter(|after| *after >= reserve || is_alone(left));
-        left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).map(drop).map_err(|_| {
+        left.try_update(Ordering::Relaxed, Ordering::Relaxed, take).map(drop).map_err(|_| {
             self.release_token_share(bytes);
             too_busy(*bytes_max)
         })

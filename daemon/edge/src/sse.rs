@@ -35,7 +35,7 @@ fn event_frame(event: &WatchEvent, has_value: bool, is_resumable: bool) -> Bytes
 
 fn encode(event: &WatchEvent, has_value: bool) -> Bytes {
     let (name, value) = match event.happened() {
-        ChangeKind::Put(value) => ("put", Some(value).filter(|_| has_value)),
+        ChangeKind::Put(value) => ("put", has_value.then_some(value)),
         ChangeKind::Delete => ("delete", None),
         ChangeKind::Expire => ("expire", None),
     };

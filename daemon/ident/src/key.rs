@@ -188,7 +188,7 @@ mod tests {
         assert!(Key::new("").is_err());
         assert!(Key::new(vec![0; 1024]).is_ok());
         assert_eq!(Key::new(vec![0; 1025]), Err(InvalidName::KeyBytes(1025)));
-        assert!(postcard::from_bytes::<Key>(&postcard::to_allocvec(&Bytes::new()).expect("encodes")).is_err());
+        assert!(postcard::from_bytes::<Key>(&postcard::to_vec(&Bytes::new()).expect("encodes")).is_err());
     }
 
     #[test]
@@ -198,8 +198,8 @@ mod tests {
         let hasher = BuildHasherDefault::<DefaultHasher>::default();
         for bytes in &all {
             let key = Key::from_slice(bytes).expect("a key");
-            let encoded = postcard::to_allocvec(bytes).expect("encodes");
-            assert_eq!(postcard::to_allocvec(&key).as_ref(), Ok(&encoded));
+            let encoded = postcard::to_vec(bytes).expect("encodes");
+            assert_eq!(postcard::to_vec(&key).as_ref(), Ok(&encoded));
             assert_eq!(postcard::from_bytes::<Key>(&encoded).as_ref(), Ok(&key));
             assert_eq!((hasher.hash_one(&key), &Bytes::from(key.clone())), (hasher.hash_one(&bytes[..]), bytes));
             for other in &all {

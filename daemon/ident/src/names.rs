@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn a_bad_name_from_the_wire_does_not_decode() {
-        let bytes = postcard::to_allocvec("Not A Region").expect("encodes");
+        let bytes = postcard::to_vec("Not A Region").expect("encodes");
         assert!(postcard::from_bytes::<Region>(&bytes).is_err());
     }
 }

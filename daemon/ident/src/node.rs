@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn a_slot_beyond_the_table_does_not_decode() {
         assert_eq!(Slot::new(SLOTS), Err(InvalidSlot(SLOTS)));
-        let bytes = postcard::to_allocvec(&SLOTS).expect("encodes");
+        let bytes = postcard::to_vec(&SLOTS).expect("encodes");
         assert!(postcard::from_bytes::<Slot>(&bytes).is_err());
     }
 }

@@ -117,7 +117,7 @@ fn sections(text: &str) -> Result<Vec<PemSection<'_>>, PemFault> {
 /// Decodes a file as UTF-16 if it has that byte order mark, and otherwise as UTF-8.
 fn decode_text(file: &[u8]) -> Cow<'_, str> {
     let wide = |from: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = file[2..].chunks_exact(2).map(|pair| from([pair[0], pair[1]])).collect();
+        let units: Vec<u16> = file[2..].as_chunks().0.iter().copied().map(from).collect();
         Cow::Owned(String::from_utf16_lossy(&units))
     };
     match file {

@@ -81,7 +81,7 @@ mod tests {
     fn a_capacity_out_of_range_does_not_decode() {
         for bad in [0_u32, 10_001, u32::MAX] {
             assert_eq!(Capacity::new(bad), Err(InvalidCapacity(bad)));
-            let bytes = postcard::to_allocvec(&bad).expect("encodes");
+            let bytes = postcard::to_vec(&bad).expect("encodes");
             assert!(postcard::from_bytes::<Capacity>(&bytes).is_err());
         }
         assert_eq!(Capacity::default().to_string(), "1.00");

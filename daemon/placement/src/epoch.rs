@@ -291,12 +291,12 @@ mod tests {
         class.begin(table(&[2, 1])).expect("all were stable");
         class.complete(Slot::all().skip(9));
         let placement = Placement { eventual: class.clone(), strong: ClassPlacement::default() };
-        let bytes = postcard::to_allocvec(&placement).expect("encodes");
+        let bytes = postcard::to_vec(&placement).expect("encodes");
         assert_eq!(postcard::from_bytes::<Placement>(&bytes), Ok(placement));
         let moved_without_next = EncodedClass { next: None, ..class.clone().into() };
         let all_moved = EncodedClass { moved: Slot::all().collect(), ..class.into() };
         for bad in [moved_without_next, all_moved] {
-            let bytes = postcard::to_allocvec(&bad).expect("encodes");
+            let bytes = postcard::to_vec(&bad).expect("encodes");
             assert!(postcard::from_bytes::<ClassPlacement>(&bytes).is_err());
         }
     }

@@ -184,7 +184,7 @@ mod tests {
         rows[7] = vec![NodeId(2)];
         let table = SlotTable::of_rows(&rows);
         assert_eq!((ids(table.replicas(Slot::of_hash(7))), table.loads()), (vec![2], vec![4095, 4096]));
-        let bytes = postcard::to_allocvec(&table).expect("encodes");
+        let bytes = postcard::to_vec(&table).expect("encodes");
         assert_eq!(postcard::from_bytes::<SlotTable>(&bytes), Ok(table.clone()));
         assert!(!table.slots_of(NodeId(1)).any(|slot| slot == Slot::of_hash(7)));
     }

@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn a_slot_set_of_another_size_does_not_decode() {
-        let bytes = postcard::to_allocvec(&vec![0_u64; 63]).expect("encodes");
+        let bytes = postcard::to_vec(&vec![0_u64; 63]).expect("encodes");
         assert!(postcard::from_bytes::<SlotSet>(&bytes).is_err());
     }
 }

@@ -201,7 +201,7 @@ mod tests {
         let trips: RoundTrips = [(b.clone(), a.clone(), 80), (a.clone(), b.clone(), 75), (a.clone(), a.clone(), 1)].into_iter().collect();
         assert_eq!((trips.between(&a, &b), trips.between(&b, &a)), (Some(75), Some(75)));
         assert_eq!(trips.between(&b, &b), None);
-        let bytes = postcard::to_allocvec(&trips).expect("encodes");
+        let bytes = postcard::to_vec(&trips).expect("encodes");
         assert_eq!(postcard::from_bytes::<RoundTrips>(&bytes), Ok(trips));
     }
 

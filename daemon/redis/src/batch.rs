@@ -51,7 +51,7 @@ pub struct BatchProgress {
     draws: u64,
     outcome: Outcome,
     /// One for each effect.
-    undo: SmallVec<[Undo; 1]>,
+    undo: SmallVec<Undo, 1>,
     recorded_bytes: usize,
     reply_bytes: usize,
     pub(crate) can_suspend: bool,

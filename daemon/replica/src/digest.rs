@@ -308,7 +308,7 @@ mod tests {
     }
 
     fn bytes(value: &impl Serialize) -> usize {
-        postcard::to_allocvec(value).expect("encodes").len()
+        postcard::to_vec(value).expect("encodes").len()
     }
 
     #[test]
@@ -348,7 +348,7 @@ mod tests {
     fn a_sparse_digest_takes_few_bytes_and_a_damaged_one_does_not_decode() {
         assert!(bytes(&SlotDigest::default()) < 40);
         let one = digest(&[(b"a".to_vec(), b"1".to_vec())]);
-        let encoded = postcard::to_allocvec(&one).expect("encodes");
+        let encoded = postcard::to_vec(&one).expect("encodes");
         assert!(encoded.len() < 56);
         assert_eq!(postcard::from_bytes::<SlotDigest>(&encoded), Ok(one));
         for broken in [[&[0; 32], &encoded[32..]].concat(), [&[255; 32], &encoded[32..]].concat(), encoded[..40].to_vec()] {
@@ -469,7 +469,7 @@ mod tests {
             prop_assert_eq!(a == b, da.root() == db.root());
             prop_assert_eq!(a == b, da.groups() == db.groups());
             prop_assert_eq!(a.is_empty(), da.root() == 0);
-            prop_assert_eq!(postcard::from_bytes::<SlotDigest>(&postcard::to_allocvec(&da).expect("encodes")), Ok(da));
+            prop_assert_eq!(postcard::from_bytes::<SlotDigest>(&postcard::to_vec(&da).expect("encodes")), Ok(da));
         }
 
         #[test]

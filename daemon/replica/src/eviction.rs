@@ -84,7 +84,7 @@ pub fn plain_cache_hash(version: Version, deadline: Option<WallMicros>) -> u64 {
 pub fn cache_hash(record: &Record) -> u64 {
     let State::Typed(typed) = &record.state else { return plain_cache_hash(record.version, record.expires_at()) };
     let Some(object) = typed.as_object().map(RedisObject::without_bytes) else {
-        return xxh3_64(&postcard::to_extend(&typed.without_floor(), Vec::new()).unwrap_or_default());
+        return xxh3_64(&postcard::to_vec(&typed.without_floor()).unwrap_or_default());
     };
     if object == RedisObject::remote_string(object.base(), object.deadline()) {
         return plain_cache_hash(object.base(), object.deadline());

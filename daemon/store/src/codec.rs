@@ -101,12 +101,12 @@ fn cow_as_bytes<S: Serializer>(value: &Cow<'_, [u8]>, serializer: S) -> Result<S
 
 /// Encodes a value with postcard. The type's serialization must be infallible.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_extend(value, Vec::new()).expect("serializing these types into a Vec cannot fail")
+    postcard::to_vec(value).expect("serializing these types into a Vec cannot fail")
 }
 
 /// Like [`encode`], but appends to `out`.
 pub(crate) fn encode_into<T: Serialize>(value: &T, out: &mut Vec<u8>) {
-    *out = postcard::to_extend(value, std::mem::take(out)).expect("serializing these types into a Vec cannot fail");
+    *out = postcard::serialize_with_flavor(value, std::mem::take(out)).expect("serializing these types into a Vec cannot fail");
 }
 
 impl<'a> StoredRecord<'a> {

@@ -312,11 +312,7 @@ impl DiskState {
 /// order of writes, which may differ between runs.
 fn draw(seed: u64, kind: u64, place: u64, occurrence: u64) -> u64 {
     let words = [seed, kind, place, occurrence];
-    let mut bytes = [0; 32];
-    for (chunk, word) in bytes.chunks_exact_mut(8).zip(words) {
-        chunk.copy_from_slice(&word.to_le_bytes());
-    }
-    xxh3_64(&bytes)
+    xxh3_64(words.map(u64::to_le_bytes).as_flattened())
 }
 
 /// Applies the surviving part of `pending` to `image`. A write is lost, complete or torn with equal probability.

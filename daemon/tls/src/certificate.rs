@@ -46,7 +46,7 @@ impl Certificate {
         let (names, not_before, not_after) =
             (names_in(&leaf), leaf.validity().not_before.timestamp(), leaf.validity().not_after.timestamp());
         let serial = format!("{:x}", leaf.serial).into();
-        Ok(Self { names, serial, not_before, not_after, key: Arc::new(CertifiedKey::from_der(chain, key, &crate::provider())?) })
+        Ok(Self { names, serial, not_before, not_after, key: Arc::new(CertifiedKey::from_der(chain, key, &isochrone_crypto::provider())?) })
     }
 
     /// The same for a chain in PEM format.

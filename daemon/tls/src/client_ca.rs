@@ -28,7 +28,7 @@ impl ClientCa {
         let unusable = |reason: &dyn std::fmt::Display| TlsError::File { path: path.to_owned(), reason: reason.to_string() };
         let (file, mut roots) = (std::fs::read(path).map_err(|error| unusable(&error))?, RootCertStore::empty());
         roots.add_parsable_certificates(isochrone_pem::certificates(&file).map_err(|fault| unusable(&fault))?);
-        let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), crate::provider()).allow_unauthenticated();
+        let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), isochrone_crypto::provider()).allow_unauthenticated();
         Ok(Self { verifier: builder.build().map_err(|error| unusable(&error))? })
     }
 }

@@ -95,7 +95,7 @@ impl ClusterTls {
         (certificate, key): (CertificateDer<'static>, PrivateKeyDer<'static>),
         expires: i64,
     ) -> Result<(), rustls::Error> {
-        let key = CertifiedKey::new(vec![certificate], crate::provider().key_provider.load_private_key(key)?);
+        let key = CertifiedKey::new(vec![certificate], isochrone_crypto::provider().key_provider.load_private_key(key)?);
         let mut config = crate::config_builder().with_no_client_auth().with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
         config.alpn_protocols = vec![ACME_ALPN.to_vec()];
         insert(&self.alpn_challenges, name, Arc::new(config), expires);

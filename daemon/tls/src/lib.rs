@@ -21,14 +21,8 @@ pub use files::{CertificateSource, TlsError, Written, read_pair, written_at};
 pub use store::{CertificateStore, UnknownName, map_in_parallel};
 pub use tickets::{TicketKey, TicketKeys};
 
-fn provider() -> std::sync::Arc<rustls::crypto::CryptoProvider> {
-    static PROVIDER: std::sync::LazyLock<std::sync::Arc<rustls::crypto::CryptoProvider>> =
-        std::sync::LazyLock::new(|| rustls::crypto::ring::default_provider().into());
-    PROVIDER.clone()
-}
-
 fn config_builder() -> rustls::ConfigBuilder<rustls::ServerConfig, rustls::WantsVerifier> {
-    rustls::ServerConfig::builder_with_provider(provider())
+    rustls::ServerConfig::builder_with_provider(isochrone_crypto::provider())
         .with_safe_default_protocol_versions()
         .expect("ring has suites for both versions")
 }

@@ -165,7 +165,7 @@ mod tests {
         assert!(Address::new("").is_err());
         assert!(Address::new("a b:1").is_err());
         assert!(Address::new(&"a".repeat(129)).is_err());
-        let bytes = postcard::to_allocvec("not an address").expect("encodes");
+        let bytes = postcard::to_vec("not an address").expect("encodes");
         assert!(postcard::from_bytes::<Address>(&bytes).is_err());
     }
 }

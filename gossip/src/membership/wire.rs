@@ -127,7 +127,7 @@ pub(crate) fn pool_datagram(data: &[u8]) -> Bytes {
 
 /// Encodes a message as a datagram. Encoding plain values into a `Vec` cannot fail.
 pub(crate) fn message_datagram(message: &GossipMessage) -> Bytes {
-    tagged(MESSAGE, &postcard::to_allocvec(message).unwrap_or_default())
+    tagged(MESSAGE, &postcard::to_vec(message).unwrap_or_default())
 }
 
 fn tagged(kind: u8, data: &[u8]) -> Bytes {
@@ -142,7 +142,7 @@ pub(crate) fn pages<T: Serialize>(items: impl IntoIterator<Item = T>, datagram_b
     let capacity = datagram_bytes_max.saturating_sub(PAGE_OVERHEAD);
     let (mut pages, mut page, mut used) = (Vec::new(), Vec::new(), 0);
     for item in items {
-        let bytes = postcard::to_allocvec(&item).map_or(usize::MAX, |encoded| encoded.len());
+        let bytes = postcard::to_vec(&item).map_or(usize::MAX, |encoded| encoded.len());
         if bytes > capacity {
             continue;
         }

@@ -106,7 +106,7 @@ impl RawClient {
     fn new(trusted: &CertificatePem, own: Option<&CertificatePem>, alpn: &[u8]) -> Self {
         let mut roots = RootCertStore::empty();
         roots.add(der(trusted)).expect("an authority");
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = isochrone_crypto::provider();
         let verifier = Arc::new(AcceptAnyServer(provider.clone()));
         let builder = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -351,7 +351,7 @@ async fn a_peer_that_sends_no_greeting_times_out() {
 /// Encodes `GreetingFrame::Hello` with version, profile, process, serial and `Traffic::Foreground` as a frame.
 fn greeting(version: u16, node: u128) -> Vec<u8> {
     let profile = (identity(node), None::<u8>, 2_u128, 1_u64, "127.0.0.1:9");
-    let body = postcard::to_allocvec(&(0_u8, version, profile, 77_u64, 0_u64, 0_u8)).expect("encodes");
+    let body = postcard::to_vec(&(0_u8, version, profile, 77_u64, 0_u64, 0_u8)).expect("encodes");
     let mut frame = u32::try_from(body.len()).expect("short").to_le_bytes().to_vec();
     frame.extend(body);
     frame
@@ -428,7 +428,7 @@ async fn an_oversized_request_frame_is_refused_before_memory_is_allocated() {
     let connection = greeted(&victim, &raw, 1).await;
     let (mut send, mut receive) = connection.open_bi().await.expect("opens");
     // `OpeningFrame::Call { service: 1, deadline_ms: 5000 }`, followed by a body length of 4 GiB.
-    let opening = postcard::to_allocvec(&(0_u8, 1_u8, 5000_u32)).expect("encodes");
+    let opening = postcard::to_vec(&(0_u8, 1_u8, 5000_u32)).expect("encodes");
     send.write_all(&u32::try_from(opening.len()).expect("short").to_le_bytes()).await.expect("sent");
     send.write_all(&opening).await.expect("sent");
     send.write_all(&[255; 4]).await.expect("sent");

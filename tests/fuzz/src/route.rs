@@ -133,7 +133,7 @@ pub fn purge_request(mut input: &[u8]) -> Option<()> {
     let request = take_request(&mut input)?;
     assert!(TABLES[0].purge_request(&request, &client(CLIENT)).is_err(), "any client can purge");
     let batch = TABLES[0].purge_request(&request, &client(CMS)).ok()?;
-    let encoded = postcard::to_stdvec(&batch).expect("a purge can be encoded");
+    let encoded = postcard::to_vec(&batch).expect("a purge can be encoded");
     assert_eq!(postcard::from_bytes::<PurgeBatch>(&encoded).ok(), Some(batch));
     Some(())
 }

@@ -35,8 +35,8 @@ impl MessagePins {
     pub fn message<'a, T: Serialize + DeserializeOwned>(mut self, label: &str, samples: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let mut count = 0;
         for sample in samples {
-            let read: T = postcard::from_bytes(sample).unwrap_or_else(|error| panic!("{label}: {error}: {sample:02x?}"));
-            assert_eq!(postcard::to_stdvec(&read).as_deref(), Ok(sample), "{label} is not written as the release wrote it");
+            let read: T = postcard::from_bytes(sample).unwrap_or_else(|error| panic!("{label}: {error:?}: {sample:02x?}"));
+            assert_eq!(postcard::to_vec(&read).as_deref(), Ok(sample), "{label} is not written as the release wrote it");
             count += 1;
         }
         self.0.text.push_str(&format!("\n# {count} recorded\n"));

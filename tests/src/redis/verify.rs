@@ -37,7 +37,7 @@ async fn read_keys(connection: &mut Connection, database: u32, keys: &BTreeSet<S
             Reply::Nil => BTreeMap::new(),
             Reply::Text(value) => BTreeMap::from([(String::new(), value)]),
             Reply::Array(members) if value_type == "set" => members.iter().map(|member| (member.to_string(), String::new())).collect(),
-            Reply::Array(pairs) => pairs.chunks_exact(2).map(|pair| (pair[0].to_string(), pair[1].to_string())).collect(),
+            Reply::Array(pairs) => pairs.as_chunks().0.iter().map(|[field, value]| (field.to_string(), value.to_string())).collect(),
         };
         snapshot.extend((!elements.is_empty()).then(|| (key.clone(), (value_type.to_owned(), elements))));
     }

@@ -60,7 +60,7 @@ pub fn record(binary: &Path, folder: &Path) -> QuicResult<()> {
         daemons[1..].iter().any(|daemon| super::client::look(daemon.admin, "/v1/admin/status")["council"]["role"] == "leader")
     });
     let streams = deduplicate(lock(&relay.streams).clone());
-    write_packed(&folder.join(RecordedStream::FILE), &postcard::to_stdvec(&streams)?);
+    write_packed(&folder.join(RecordedStream::FILE), &postcard::to_vec(&streams)?);
     Ok(())
 }
 

@@ -31,7 +31,6 @@ pub(super) struct NodeKeys {
 impl NodeKeys {
     pub(super) fn new(authority: &Authority) -> QuicResult<Self> {
         // An error means that one is installed already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(authority.ca.certificate.as_bytes())?)?;
         let nodes = REGIONS.iter().zip(1..).map(|(region, node)| authority.issue(region, NodeId(node), &[HOST.to_owned()]));
@@ -52,7 +51,8 @@ impl NodeKeys {
     /// Connects to a daemon as that node.
     pub(super) async fn dial(&self, node: u128, to: SocketAddr) -> QuicResult<Connection> {
         let (chain, key) = self.of(node)?;
-        let mut tls = rustls::ClientConfig::builder().with_root_certificates(Arc::clone(&self.roots)).with_client_auth_cert(chain, key)?;
+        let builder = rustls::ClientConfig::builder_with_provider(isochrone_crypto::provider()).with_safe_default_protocol_versions()?;
+        let mut tls = builder.with_root_certificates(Arc::clone(&self.roots)).with_client_auth_cert(chain, key)?;
         tls.alpn_protocols = VERSIONS.map(|version| version.alpn()).into();
         let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls)?));
         Ok(Endpoint::client((to.ip(), 0).into())?.connect_with(config, to, HOST)?.await?)
@@ -68,8 +68,10 @@ pub(super) struct RecordingRelay {
 impl RecordingRelay {
     /// Starts relaying for the node that listens at `behind`. Returns the address that the node must advertise.
     pub(super) fn listen_for(self: &Arc<Self>, node: u128, behind: SocketAddr) -> QuicResult<SocketAddr> {
-        let ((chain, key), verifier) = (self.keys.of(node)?, WebPkiClientVerifier::builder(Arc::clone(&self.keys.roots)).build()?);
-        let mut tls = rustls::ServerConfig::builder().with_client_cert_verifier(verifier).with_single_cert(chain, key)?;
+        let (chain, key) = self.keys.of(node)?;
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&self.keys.roots), isochrone_crypto::provider()).build()?;
+        let builder = rustls::ServerConfig::builder_with_provider(isochrone_crypto::provider()).with_safe_default_protocol_versions()?;
+        let mut tls = builder.with_client_cert_verifier(verifier).with_single_cert(chain, key)?;
         tls.alpn_protocols = VERSIONS.map(|version| version.alpn()).into();
         let endpoint =
             Endpoint::server(quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls)?)), (behind.ip(), 0).into())?;

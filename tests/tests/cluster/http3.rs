@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 use tests::process::{Authority, Daemon, SOON, Spec};
@@ -56,7 +56,7 @@ impl ServerCertVerifier for AcceptAnyCertificate {
 
 /// Gets a value over HTTP/3, and returns the status and the body.
 async fn get(address: SocketAddr, path: &str) -> (u16, Vec<u8>) {
-    let provider = Arc::new(ring::default_provider());
+    let provider = isochrone_crypto::provider();
     let builder = rustls::ClientConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&[&rustls::version::TLS13]);
     let verifier = Arc::new(AcceptAnyCertificate(provider));
     let mut tls = builder.unwrap().dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
@@ -81,7 +81,7 @@ async fn get(address: SocketAddr, path: &str) -> (u16, Vec<u8>) {
 
 /// Puts a value over TCP, and returns the response's `Alt-Svc` header.
 async fn put(daemon: &Daemon, path: &str, value: &'static str) -> Option<String> {
-    let _ = ring::default_provider().install_default();
+    isochrone_crypto::install_provider();
     let client = reqwest::Client::builder().tls_danger_accept_invalid_certs(true).timeout(SOON).build().unwrap();
     let response = client.put(format!("https://{}{path}", daemon.http)).body(value).send().await.unwrap();
     assert_eq!(response.status(), 204);

@@ -59,7 +59,7 @@ impl Client {
     pub(super) fn new(protocol: Protocol, certificate: CertificateDer<'static>) -> Result<Self, Failure> {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(certificate)?;
-        let builder = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let builder = rustls::ClientConfig::builder_with_provider(isochrone_crypto::provider());
         let mut tls = builder.with_protocol_versions(&[&rustls::version::TLS13])?.with_root_certificates(roots).with_no_client_auth();
         let with_alpn = |name: &[u8]| {
             tls.alpn_protocols = vec![name.to_vec()];

@@ -63,7 +63,7 @@ pub(super) fn lag_cause(survey: &ClusterSurvey) -> String {
 }
 
 async fn send_step<T: DeserializeOwned>(client: DaemonClient, step: BackupStep) -> Result<T, CommandFailure> {
-    let body = postcard::to_allocvec(&step).expect("plain values always encode");
+    let body = postcard::to_vec(&step).expect("plain values always encode");
     let request = ApiRequest::new(Method::POST, "/v1/admin/backup")
         .header("content-type", "application/octet-stream")?
         .payload(RequestPayload::Bytes(body.into()));

@@ -37,7 +37,7 @@ impl<'a> LayerWriter<'a> {
 
     pub(super) async fn push(&mut self, entry: &BackupEntry) -> Result<(), CommandFailure> {
         let before = self.block.len();
-        postcard::to_io(entry, &mut self.block).expect("plain values always encode");
+        postcard::to_extend(entry, &mut self.block).expect("plain values always encode");
         self.read_bytes += self.block.len() - before + size_of::<BackupEntry>();
         if self.block.len() >= BLOCK_BYTES {
             self.end_block()?;
@@ -123,7 +123,8 @@ pub(super) fn decode(location: &BackupLocation, file: &LayerFile, frames: &[u8])
     let encoded = zstd::decode_all(frames).map_err(|error| location.damaged(&file.name, error.to_string()))?;
     let (mut rest, mut entries) = (encoded.as_slice(), Vec::new());
     while !rest.is_empty() {
-        let (entry, after) = postcard::take_from_bytes(rest).map_err(|error| location.damaged(&file.name, error.to_string()))?;
+        let (entry, after) = postcard::take_from_bytes(rest)
+            .map_err(|error| location.damaged(&file.name, format!("an entry cannot be decoded: {error:?}")))?;
         entries.push(entry);
         rest = after;
     }

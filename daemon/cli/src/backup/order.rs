@@ -39,7 +39,7 @@ impl WriteWindow {
         let key_at = self.encoded.len();
         self.encoded.extend_from_slice(entry.place.key.as_bytes());
         self.spans.push(WindowSpan { key_at, entry_at: self.encoded.len() });
-        postcard::to_io(entry, &mut self.encoded).expect("plain values always encode");
+        postcard::to_extend(entry, &mut self.encoded).expect("plain values always encode");
     }
 
     pub(super) fn is_full(&self) -> bool {

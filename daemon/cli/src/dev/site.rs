@@ -136,8 +136,7 @@ mod tests {
 
     #[tokio::test]
     async fn each_response_is_numbered_and_has_its_caching_headers() {
-        // An error only means that a provider is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        isochrone_crypto::install_provider();
         let site = DemoSite::start().await.expect("a port");
         let client = reqwest::Client::new();
         for number in 1..=2 {

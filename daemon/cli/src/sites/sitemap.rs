@@ -58,7 +58,7 @@ struct SitemapParser {
     sitemap: Sitemap,
     open: Vec<SitemapElement>,
     /// The root element's namespace.
-    namespace: Vec<u8>,
+    namespace: String,
     /// The text of the open `loc`.
     url: String,
     /// The entities of the DOCTYPE. External ones have no text.
@@ -80,10 +80,10 @@ impl SitemapParser {
                     }
                     _ => {}
                 },
-                Ok(Event::Text(text)) if is_in_loc => self.url.push_str(&text.decode()?),
-                Ok(Event::CData(text)) if is_in_loc => self.url.push_str(&text.decode()?),
-                Ok(Event::GeneralRef(name)) if is_in_loc => self.expand(&name.decode()?, 0)?,
-                Ok(Event::DocType(text)) => self.declare_entities(&text.decode()?),
+                Ok(Event::Text(text)) if is_in_loc => self.url.push_str(&text),
+                Ok(Event::CData(text)) if is_in_loc => self.url.push_str(&text),
+                Ok(Event::GeneralRef(name)) if is_in_loc => self.expand(&name, 0)?,
+                Ok(Event::DocType(text)) => self.declare_entities(&text),
                 Ok(Event::Eof) => break,
                 Ok(_) => {}
                 // The input ended inside a tag, a comment or a CDATA section. After a final `<` or `<!` the position is before it.
@@ -99,19 +99,20 @@ impl SitemapParser {
         ensure!(self.open.len() < DEPTH_MAX, "elements are nested more than {DEPTH_MAX} deep");
         let namespace = match namespace {
             ResolveResult::Bound(namespace) => namespace.as_ref(),
-            ResolveResult::Unknown(prefix) => prefix.as_slice(),
-            ResolveResult::Unbound => &[],
+            ResolveResult::Unknown(prefix) => prefix.as_str(),
+            ResolveResult::Unbound => "",
         };
         let element = match (self.open.last(), tag.local_name().into_inner()) {
-            (None, name @ (b"urlset" | b"sitemapindex")) => {
-                (self.sitemap.is_index, self.namespace) = (name == b"sitemapindex", namespace.to_vec());
+            (None, name @ ("urlset" | "sitemapindex")) => {
+                self.sitemap.is_index = name == "sitemapindex";
+                self.namespace = namespace.to_owned();
                 SitemapElement::Root
             }
-            (None, name) => bail!("the root element is <{}>, but a sitemap has <urlset> or <sitemapindex>", name.escape_ascii()),
+            (None, name) => bail!("the root element is <{}>, but a sitemap has <urlset> or <sitemapindex>", name.escape_debug()),
             // XSLT generators often emit `xmlns=""` on the entries.
             _ if namespace != self.namespace && !namespace.is_empty() => SitemapElement::Other,
-            (Some(SitemapElement::Root), b"url" | b"sitemap") => SitemapElement::Entry,
-            (Some(SitemapElement::Root | SitemapElement::Entry), b"loc") => SitemapElement::Loc,
+            (Some(SitemapElement::Root), "url" | "sitemap") => SitemapElement::Entry,
+            (Some(SitemapElement::Root | SitemapElement::Entry), "loc") => SitemapElement::Loc,
             _ => SitemapElement::Other,
         };
         self.open.push(element);

@@ -13,7 +13,7 @@ use super::fake_daemon::{FakeDaemon, Fault};
 use super::{export, import};
 
 async fn run(fake: &FakeDaemon, line: &str) -> Result<(), CommandFailure> {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    isochrone_crypto::install_provider();
     let url = fake.url();
     let cli = CommandLine::try_parse_from(line.split(' ').chain(["--url", &url])).expect("parses");
     match cli.command {

@@ -292,6 +292,33 @@ async fn a_member_that_is_away_for_too_long_is_retired_and_comes_back_empty() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn q15_the_bootstrap_node_with_an_empty_disk_does_not_use_the_vote_of_its_lost_store() {
+    let mut cluster = Cluster::tuned(31, AWAY);
+    cluster.start(member(1, THREE[0])).await.bootstrap("file".into(), 3).await.unwrap();
+    // Each of these entries is replicated on its own, so for many round trips a new member knows node 1 as the only voter.
+    for n in 0..8 {
+        cluster.node(1).propose(file(&n.to_string().repeat(600_000), None), TIMEOUT).await.unwrap();
+    }
+    for n in [2, 3] {
+        cluster.start(member(n, THREE[n as usize - 1])).await;
+        cluster.join(n, 1).await;
+    }
+    cluster.until(2, |c| c.state().voters.len() == 3).await;
+    cluster.settle(1).await;
+    cluster.stop(1).await;
+    sleep(TOO_LONG + Duration::from_secs(60)).await;
+    cluster.until(2, |c| c.state().is_retired(NodeId(1), StoreId(1001))).await;
+    cluster.settle(2).await;
+    let term = cluster.node(2).status().term;
+
+    cluster.forget_disk(1);
+    cluster.start(isochrone_council::Member { store: StoreId(77), ..member(1, THREE[0]) }).await;
+    cluster.join(1, 2).await;
+    cluster.until(1, |c| c.state().is_retired(NodeId(1), StoreId(1001)) && c.state().voters.len() == 3).await;
+    assert_eq!(cluster.node(1).status().term, term, "there was an election");
+}
+
+#[tokio::test(start_paused = true)]
 async fn nobody_is_retired_without_a_majority_and_the_count_restarts_after_its_return() {
     let mut cluster = Cluster::tuned_of(28, &["us", "eu", "ap", "sa", "af"], AWAY).await;
     cluster.settle(1).await;

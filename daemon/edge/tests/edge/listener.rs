@@ -404,7 +404,7 @@ async fn a_port_in_use_is_an_error() {
 
 pub(crate) fn provider() {
     // Another test may have installed it already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    isochrone_crypto::install_provider();
 }
 
 #[tokio::test]
@@ -520,7 +520,10 @@ async fn a_tls_client_that_sends_nothing_gets_no_response() {
     let listener = start_with(&Model::new(), &limits, Some(files.load()));
     let mut roots = rustls::RootCertStore::empty();
     roots.add(files.ca.der().clone()).unwrap();
-    let config = Arc::new(rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
+    let builder = rustls::ClientConfig::builder_with_provider(isochrone_crypto::provider())
+        .with_safe_default_protocol_versions()
+        .expect("TLS versions");
+    let config = Arc::new(builder.with_root_certificates(roots).with_no_client_auth());
     let stream = TcpStream::connect(listener.address()).await.unwrap();
     let mut stream = tokio_rustls::TlsConnector::from(config).connect("localhost".try_into().unwrap(), stream).await.unwrap();
     let mut received = Vec::new();

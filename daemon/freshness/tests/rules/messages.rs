@@ -26,7 +26,7 @@ pub(crate) fn fields(lines: &str) -> HeaderMap {
     let mut fields = HeaderMap::new();
     for line in lines.split('|').filter(|line| !line.trim().is_empty()) {
         let (name, value) = line.split_once(':').unwrap();
-        fields.append(name.trim().parse::<HeaderName>().unwrap(), value.trim().parse().unwrap());
+        fields.append(name.trim().parse::<HeaderName>().unwrap(), value.trim().as_bytes().try_into().unwrap());
     }
     fields
 }

@@ -77,7 +77,10 @@ impl FrameFilter {
         while !self.input.is_empty() {
             let output = match self.position {
                 FramePosition::PassThrough => Some(std::mem::take(&mut self.input)),
-                FramePosition::Payload { left, is_passed } => Some(self.payload(left)).filter(|_| is_passed),
+                FramePosition::Payload { left, is_passed } => {
+                    let payload = self.payload(left);
+                    is_passed.then_some(payload)
+                }
                 FramePosition::StreamType => self.stream_type(),
                 FramePosition::Head => self.frame_head()?,
             };

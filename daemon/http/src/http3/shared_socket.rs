@@ -139,7 +139,7 @@ fn send(link: &impl AsFd, parts: &[IoSlice<'_>]) -> bool {
 
 fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    rustls::crypto::ring::default_provider().secure_random.fill(&mut bytes).expect("the system has a random source");
+    isochrone_crypto::provider().secure_random.fill(&mut bytes).expect("the system has a random source");
     bytes
 }
 

@@ -76,7 +76,7 @@ impl BackupEntry {
     /// The entry's encoded size.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        postcard::experimental::serialized_size(self).unwrap_or_default()
+        postcard::serialized_size(self).unwrap_or_default()
     }
 
     pub(super) fn of_record(place: EntryPlace, record: Record, at: WallMicros) -> Self {
@@ -138,7 +138,7 @@ mod tests {
         ];
         for (content, bytes) in pinned {
             let entry = BackupEntry { place: place.clone(), content: Some(content), expires: Some(WallMicros(9)) };
-            assert_eq!(postcard::to_allocvec(&entry), Ok([b"\x05\x03\x01k\x01", bytes, b"\x01\x09"].concat()));
+            assert_eq!(postcard::to_vec(&entry), Ok([b"\x05\x03\x01k\x01", bytes, b"\x01\x09"].concat()));
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Why a step of a backup or a restore failed.
 
+use std::convert::Infallible;
+
 use isochrone_command::Refusal;
 use isochrone_command::admin::OperatorRefusal;
 use isochrone_gossip::CallError;
@@ -11,9 +13,8 @@ use crate::wire::error::ExchangeError;
 /// A failed read step has changed nothing. A failed write step may be partly applied, and can be retried.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BackupError {
-    // The CLI matches "not a message of this version" to detect a daemon that does not know a step.
-    #[error("not a message of this version ({0}); run the command with the daemon's own binary")]
-    Decode(#[from] postcard::Error),
+    #[error("not a message of this version ({0:?}); run the command with the daemon's own binary")]
+    Decode(#[from] postcard::DeserializerError<postcard::UnexpectedEnd, Infallible>),
     #[error(transparent)]
     Exchange(#[from] ExchangeError),
     #[error("node {0}: {1}")]

@@ -56,7 +56,7 @@ pub(super) struct ScannedRows {
 impl ScannedRows {
     /// Appends a row and returns `true` if it fits. The first row always fits.
     fn push(&mut self, place: EntryPlace, row: ReplicaRow) -> bool {
-        let bytes = postcard::experimental::serialized_size(&(&place, &row)).unwrap_or(usize::MAX);
+        let bytes = postcard::serialized_size(&(&place, &row)).unwrap_or(usize::MAX);
         self.is_full |= bytes > self.remaining_bytes && !self.rows.is_empty();
         if !self.is_full {
             self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes);

@@ -71,7 +71,7 @@ impl HomeState {
     /// Enters a phase. Once the hand-over has begun, no earlier phase returns.
     pub(crate) fn enter(&self, phase: HomePhase) {
         let next = |current: u8| (current < HomePhase::HandingOver as u8 || phase as u8 > current).then_some(phase as u8);
-        let _ = self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, next);
+        let _ = self.0.try_update(Ordering::AcqRel, Ordering::Acquire, next);
     }
 
     /// Delays a read while the daemon is starting. A peer's hedged read meanwhile goes to another replica.

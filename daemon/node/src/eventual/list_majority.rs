@@ -140,7 +140,7 @@ impl ReadPath {
         }
         let bytes = match written_bytes(record) {
             Some(bytes) => bytes,
-            None => postcard::experimental::serialized_size(record.as_typed()?).unwrap_or(0) as u64,
+            None => postcard::serialized_size(record.as_typed()?).unwrap_or(0) as u64,
         };
         let etag = if kind == Kind::Value { None } else { self.visible_datum(Some(record)).as_ref().map(super::typed::etag_of) };
         Some(Listed { key: key.clone(), version: served_version(record), etag, bytes, expires_at: record.expires_at() })

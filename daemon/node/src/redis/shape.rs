@@ -13,13 +13,13 @@ pub(super) fn command_of(arguments: &[Bytes]) -> Option<&'static Command> {
     Command::named(arguments.first()?)
 }
 
-pub(super) fn borrowed(arguments: &[Bytes]) -> SmallVec<[&[u8]; 8]> {
+pub(super) fn borrowed(arguments: &[Bytes]) -> SmallVec<&[u8], 8> {
     arguments.iter().map(AsRef::as_ref).collect()
 }
 
 /// Distinct keys, in order. Most commands have one, which needs no allocation.
 #[derive(Default)]
-pub(super) struct SortedKeys(SmallVec<[Key; 1]>);
+pub(super) struct SortedKeys(SmallVec<Key, 1>);
 
 impl SortedKeys {
     pub(super) fn contains(&self, key: &Key) -> bool {

@@ -72,6 +72,7 @@ pub(super) struct ArbiterResponse {
 
 impl StrongPath {
     /// Runs a transaction: at the arbiter if one of its keys is contended, and locally otherwise.
+    #[expect(clippy::result_large_err, reason = "`TransactionFailure` is released")]
     pub(super) async fn dispatch(
         self: &Arc<Self>,
         request: TransactionRequest,

@@ -2,6 +2,7 @@
 //!
 //! A transaction that may write runs in its own task, so a client that disconnects neither interrupts it nor leaves intents behind. A
 //! daemon that dies does leave intents. They remain until another operation meets one and finds that the record's heartbeat has stopped.
+#![expect(clippy::result_large_err, reason = "`TransactionFailure` is released")]
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -165,7 +166,7 @@ impl StrongPath {
             // It passes a stuck transaction, and resolves their conflict like any other.
             let _ = timeout_at(last_start, self.wait_for_turn(request, marks, ahead)).await.map_err(|_| busy())?;
         }
-        Ok(Some(turn).filter(|_| !is_outdated(self, request)))
+        Ok((!is_outdated(self, request)).then_some(turn))
     }
 
     /// Waits until the transactions in `ahead` are decided. If this one writes intents (`marks`), also waits until their commits are

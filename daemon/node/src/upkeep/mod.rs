@@ -54,7 +54,7 @@ pub(crate) async fn watermarks(context: Arc<StoreUpkeep>) {
     let mut beat = interval(context.local.options.heartbeat);
     beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let beats_per_promise = (STABLE_PERIOD.as_millis() / context.local.options.heartbeat.as_millis().max(1)).max(1);
-    for number in 1u128.. {
+    for number in 1..=u128::MAX {
         beat.tick().await;
         context.operations.recovery.update();
         context.operations.recovery.host.update_reachability();

@@ -77,7 +77,7 @@ mod tests {
     #[test]
     fn the_bytes_are_pinned() {
         let answers = [Staying, Moving { slots: 7 }, Delivering { writes: 9 }, Removing, Left, Refused("x".to_owned())];
-        let bytes = postcard::to_stdvec(&([Look, Begin, Cancel], answers)).expect("encodes");
+        let bytes = postcard::to_vec(&([Look, Begin, Cancel], answers)).expect("encodes");
         assert_eq!(bytes, [0, 1, 2, 0, 1, 7, 2, 9, 3, 4, 5, 1, b'x']);
     }
 }

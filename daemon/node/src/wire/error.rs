@@ -1,5 +1,7 @@
 //! Errors in exchanges with peers.
 
+use std::convert::Infallible;
+
 use isochrone_command::Refusal;
 use isochrone_gossip::{CallError, ChannelError};
 use isochrone_ident::{Epoch, Namespace, NodeId};
@@ -25,8 +27,8 @@ pub(crate) enum ExchangeError {
     NoResponse(Vec<String>),
 
     // Protocol errors, caused by the peer or by a different release.
-    #[error("not a message of this version: {0}")]
-    Undecodable(#[from] postcard::Error),
+    #[error("not a message of this version: {0:?}")]
+    Undecodable(#[from] postcard::DeserializerError<postcard::UnexpectedEnd, Infallible>),
     #[error("{0}")]
     Protocol(&'static str),
     #[error("no decoder for wire version {0}")]

@@ -260,7 +260,7 @@ impl ReplicationItem {
             ItemBody::State(record) => record.bytes(),
             ItemBody::Invalidate { .. } => size_of::<(NodeId, Hlc)>(),
             ItemBody::Evictions(list) => size_of_val(list.as_slice()),
-            ItemBody::Delta { delta, .. } => postcard::experimental::serialized_size(delta).unwrap_or(0),
+            ItemBody::Delta { delta, .. } => postcard::serialized_size(delta).unwrap_or(0),
         };
         what + self.key.as_bytes().len()
     }
@@ -584,7 +584,7 @@ pub(crate) fn with_encoded<T: Serialize, R>(message: &T, take: impl FnOnce(&[u8]
 fn encode_in_scratch<T: Serialize>(message: &T) -> Vec<u8> {
     let mut scratch = SCRATCH.take();
     scratch.clear();
-    postcard::to_extend(message, scratch).expect("messages are plain values, which always encode")
+    postcard::serialize_with_flavor(message, scratch).expect("messages are plain values, which always encode")
 }
 
 /// Decodes a peer's message in the negotiated wire version (M3).

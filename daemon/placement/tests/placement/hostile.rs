@@ -32,7 +32,7 @@ proptest! {
     #[test]
     fn a_placement_round_trips(width in 1..=7_u8, nodes in 1..4_usize, moved in 0..4096_usize) {
         let placement = placement(width, nodes, moved);
-        let bytes = postcard::to_allocvec(&placement).expect("encodes");
+        let bytes = postcard::to_vec(&placement).expect("encodes");
         let read: Placement = postcard::from_bytes(&bytes).expect("decodes");
         prop_assert_eq!(read.strong.current().digest(), placement.strong.current().digest());
         prop_assert_eq!(read, placement);
@@ -42,7 +42,7 @@ proptest! {
     fn a_corrupted_placement_decodes_to_a_valid_one_or_not_at_all(
         changes in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..8), cut in proptest::option::of(any::<prop::sample::Index>()),
     ) {
-        let mut bytes = postcard::to_allocvec(&placement(3, 2, 2000)).expect("encodes");
+        let mut bytes = postcard::to_vec(&placement(3, 2, 2000)).expect("encodes");
         for (at, byte) in changes {
             let at = at.index(bytes.len());
             bytes[at] = byte;
@@ -68,7 +68,7 @@ proptest! {
 #[test]
 fn a_table_with_a_cell_out_of_range_does_not_decode() {
     let node = NodeId(1);
-    let sound = postcard::to_allocvec(&(1_u8, vec![node], vec![0_u16; 4096])).expect("encodes");
+    let sound = postcard::to_vec(&(1_u8, vec![node], vec![0_u16; 4096])).expect("encodes");
     assert!(postcard::from_bytes::<SlotTable>(&sound).is_ok());
     for (width, members, cells) in [
         (0_u8, vec![node], vec![0_u16; 4096]),
@@ -79,7 +79,7 @@ fn a_table_with_a_cell_out_of_range_does_not_decode() {
         (2, vec![node, NodeId(2)], vec![0; 8192]),
         (1, vec![], vec![0; 4096]),
     ] {
-        let bytes = postcard::to_allocvec(&(width, members, cells)).expect("encodes");
+        let bytes = postcard::to_vec(&(width, members, cells)).expect("encodes");
         assert!(postcard::from_bytes::<SlotTable>(&bytes).is_err());
     }
 }

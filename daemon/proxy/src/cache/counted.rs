@@ -54,7 +54,7 @@ impl MemoryLedger {
     /// Counts `bytes` more, unless the total would exceed `limit`.
     pub(super) fn try_add(&self, bytes: u64, limit: u64) -> bool {
         let add = |outside: i64| outside.checked_add(signed(bytes)).filter(|sum| bytes == 0 || *sum <= signed(limit));
-        self.outside.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
+        self.outside.try_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
     }
 
     /// Like [`MemoryLedger::charge`], unless the total would exceed `limit`.

@@ -207,7 +207,7 @@ impl WireHeaders {
 }
 
 pub(crate) fn encode(message: &impl Serialize) -> Bytes {
-    postcard::to_stdvec(message).expect("messages contain only serializable values").into()
+    postcard::to_vec(message).expect("messages contain only serializable values").into()
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {

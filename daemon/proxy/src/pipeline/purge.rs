@@ -31,7 +31,8 @@ impl PurgeReceipt {
 
     /// [`PurgeReceipt::header`], and the header that says how the purge was read.
     pub(crate) fn headers(&self, read_as: &str) -> impl Iterator<Item = (HeaderName, HeaderValue)> {
-        let read_as = HeaderValue::try_from(read_as).ok().map(|value| (HeaderName::from_static("isochrone-purge-read-as"), value));
+        let read_as =
+            HeaderValue::from_bytes(read_as.as_bytes()).ok().map(|value| (HeaderName::from_static("isochrone-purge-read-as"), value));
         [self.header()].into_iter().chain(read_as)
     }
 

@@ -62,7 +62,7 @@ impl BasicUsers {
             }
         }
         let challenge = format!("Basic realm=\"{}\", charset=\"UTF-8\"", spec.realm.replace('\\', "\\\\").replace('"', "\\\""));
-        Self { hashes, challenge: HeaderValue::try_from(challenge).unwrap_or(HeaderValue::from_static("Basic")) }
+        Self { hashes, challenge: HeaderValue::from_bytes(challenge.as_bytes()).unwrap_or(HeaderValue::from_static("Basic")) }
     }
 }
 

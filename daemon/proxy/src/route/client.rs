@@ -188,8 +188,10 @@ mod tests {
     }
 
     fn client_path(client: &str, lines: &[(&'static str, &str)], uses_forwarded: bool) -> ClientPath {
-        let headers =
-            lines.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_str(value).expect("a value"))).collect();
+        let headers = lines
+            .iter()
+            .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_bytes(value.as_bytes()).expect("a value")))
+            .collect();
         let client: IpAddr = client.parse().expect("an address");
         let client_info = ClientInfo {
             peer: (client, 1).into(),

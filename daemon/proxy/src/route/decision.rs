@@ -310,7 +310,7 @@ fn respond_by_rule(origin: &Arc<Origin>, rule: Option<usize>, url: &OwnUrl<'_>, 
     let (mut response, reason) = if let Some((status, location)) = settings.redirect(url) {
         let mut response = refuse(status, "redirect", &location, ErrorFormat::of(headers), None);
         // Neither a target nor a template has control characters, which a header cannot hold.
-        response.headers_mut().extend(HeaderValue::try_from(location).map(|location| (LOCATION, location)));
+        response.headers_mut().extend(HeaderValue::from_bytes(location.as_bytes()).map(|location| (LOCATION, location)));
         (response, "redirect")
     } else if let Some(preflight) = settings.header_rules.as_ref().and_then(|rules| rules.preflight(head)) {
         let (status, detail) = preflight.as_ref().map_or_else(|why| (StatusCode::FORBIDDEN, *why), |_| (StatusCode::NO_CONTENT, ""));

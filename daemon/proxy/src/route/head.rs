@@ -56,7 +56,7 @@ impl<'a> Headers<'a> {
         match self {
             Self::Map(map) => map.keys().any(|name| is_wanted(name.as_str())),
             Self::Lines(lines) => lines.iter().any(|line| {
-                let mut name = SmallVec::<[u8; NAME_BYTES_MAX]>::from_slice(line.name.as_bytes());
+                let mut name = SmallVec::<u8, NAME_BYTES_MAX>::from(line.name.as_bytes());
                 name.make_ascii_lowercase();
                 is_wanted(str::from_utf8(&name).unwrap_or_default())
             }),

@@ -19,7 +19,7 @@ impl HeaderTemplates {
             let Some(written) = value.take() else { continue };
             let pieces = setting.parse(&String::from_utf8_lossy(written.as_bytes()), groups);
             match &pieces[..] {
-                [TemplatePiece::Text(text)] => *value = HeaderValue::from_str(text).ok(),
+                [TemplatePiece::Text(text)] => *value = HeaderValue::from_bytes(text.as_bytes()).ok(),
                 _ => templates.push((name.clone(), pieces)),
             }
         }

@@ -172,7 +172,7 @@ pub(super) fn wanted_protocol(headers: Headers<'_>) -> Option<HeaderValue> {
     };
     let is_requested = headers.members("connection").any(|option| option.eq_ignore_ascii_case("upgrade"));
     let protocols: Vec<_> = headers.members("upgrade").filter(|protocol| is_requested && !is_offer(protocol)).collect();
-    HeaderValue::from_str(&protocols.join(", ")).ok().filter(|protocols| !protocols.is_empty())
+    HeaderValue::from_bytes(protocols.join(", ").as_bytes()).ok().filter(|protocols| !protocols.is_empty())
 }
 
 /// Restores the upgrade headers after hop-by-hop headers were removed.

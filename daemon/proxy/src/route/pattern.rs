@@ -120,13 +120,13 @@ impl RulePattern {
 }
 
 /// A text in lower case.
-pub(super) fn fold_case(text: &[u8]) -> SmallVec<[u8; 128]> {
+pub(super) fn fold_case(text: &[u8]) -> SmallVec<u8, 128> {
     if !text.is_ascii()
         && let Ok(text) = str::from_utf8(text)
     {
         return text.to_lowercase().into_bytes().into();
     }
-    let mut folded = SmallVec::from_slice(text);
+    let mut folded = SmallVec::from(text);
     folded.make_ascii_lowercase();
     folded
 }

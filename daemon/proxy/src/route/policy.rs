@@ -171,7 +171,7 @@ pub(super) fn header_changes(texts: &BTreeMap<String, String>, report: &mut impl
         if text.is_empty() {
             return Some((name, None));
         }
-        let value = HeaderValue::from_str(text)
+        let value = HeaderValue::from_bytes(text.as_bytes())
             .map_err(|_| report(format!("the value of `{name}` has characters that are not allowed in a header")))
             .ok()?;
         Some((name, Some(value)))

@@ -25,7 +25,7 @@ pub(super) fn for_keys(expression: &str, recipes: &[&QueryRecipe]) -> Option<Str
     let parameter = last_required(&hir, &|text| kept_parameter(text, recipes)).map(in_query);
     let after_wildcard = match has_leaf(&hir, &|leaf| matches!(leaf, HirKind::Literal(text) if names_parameter(&text.0, recipes))) {
         true => Some(parameter.clone().unwrap_or_else(|| PATH_END.to_owned())),
-        false => last_required(&hir, &|text| Some(literal(text)).filter(|_| !text.contains(&b'?'))).map(in_query),
+        false => last_required(&hir, &|text| (!text.contains(&b'?')).then(|| literal(text))).map(in_query),
     };
     let is_anchored = hir.properties().look_set_prefix().contains(Look::Start);
     let before_wildcard = if is_anchored { before(&hir, &query_wildcard) } else { Some(String::new()) };

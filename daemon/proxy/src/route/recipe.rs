@@ -37,7 +37,7 @@ impl KeyRecipe {
         let mut languages = Vec::new();
         for tag in spec.languages.iter().flatten() {
             let is_tag = !tag.is_empty() && tag.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-            match HeaderValue::from_str(tag) {
+            match HeaderValue::from_bytes(tag.as_bytes()) {
                 Ok(language) if is_tag => languages.push(language),
                 _ => report(format!("`{tag}` is not a language tag: write `en` or `pt-BR`")),
             }

@@ -359,7 +359,7 @@ impl RoutedRequest {
             Some(UrlParts { query: Some(&parameters.join("&")), ..url }.to_string())
         };
         let location = response.headers.get(LOCATION).and_then(|location| restore(str::from_utf8(location.as_bytes()).ok()?));
-        if let Some(location) = location.and_then(|location| HeaderValue::try_from(location).ok()) {
+        if let Some(location) = location.and_then(|location| HeaderValue::from_bytes(location.as_bytes()).ok()) {
             response.headers.insert(LOCATION, location);
         }
     }

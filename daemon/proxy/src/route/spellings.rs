@@ -218,7 +218,7 @@ impl SiteRules {
 }
 
 /// Adds a final slash, or removes it.
-pub(super) fn toggle_slash(path: &mut SmallVec<[u8; 128]>) {
+pub(super) fn toggle_slash(path: &mut SmallVec<u8, 128>) {
     if path.ends_with(b"/") { path.truncate(path.len() - 1) } else { path.push(b'/') }
 }
 

@@ -34,7 +34,7 @@ impl UpstreamCapacity {
     /// A permit for one more connection, if the limit allows it.
     pub(super) fn slot(self: &Arc<Self>) -> Option<ConnectionPermit> {
         let bound = if self.is_bounded() { self.connections_max } else { usize::MAX };
-        let taken = self.open.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |open| (open < bound).then_some(open + 1));
+        let taken = self.open.try_update(Ordering::Relaxed, Ordering::Relaxed, |open| (open < bound).then_some(open + 1));
         taken.ok().map(|_| ConnectionPermit(Arc::clone(self)))
     }
 
@@ -56,7 +56,7 @@ impl UpstreamCapacity {
     /// The queue is full; the text names the setting.
     pub(super) fn queue(&self) -> Result<ConnectionWaiter<'_>, String> {
         let bound = if self.waiting_max > 0 { self.waiting_max } else { usize::MAX };
-        let taken = self.waiting.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |waiting| (waiting < bound).then_some(waiting + 1));
+        let taken = self.waiting.try_update(Ordering::Relaxed, Ordering::Relaxed, |waiting| (waiting < bound).then_some(waiting + 1));
         let full = |_| {
             format!(
                 "max_pending = {} reached: too many requests are waiting for one of max_connections = {}",

@@ -25,7 +25,6 @@ pub(super) struct OutgoingRequest<'a> {
     pub(super) owner: ConnectionOwner,
 }
 
-#[expect(clippy::large_enum_variant, reason = "boxing would cost an allocation per request")]
 enum OutgoingHead<'a> {
     Owned(Parts),
     Borrowed(BorrowedRequest<'a>),

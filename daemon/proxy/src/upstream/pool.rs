@@ -254,7 +254,7 @@ impl Pool {
 
     /// Whether an upstream that health checks have not marked down can be reached with this `Host`. It probes them.
     pub(crate) async fn has_healthy_upstream(&self, host: &str, within: Duration) -> bool {
-        let host = HeaderValue::from_str(self.transfer.host.as_deref().unwrap_or(host)).ok();
+        let host = HeaderValue::from_bytes(self.transfer.host.as_deref().unwrap_or(host).as_bytes()).ok();
         let mut servers = self.servers();
         servers.retain(|server| !server.health.is_down());
         probe_any(&servers, host.as_ref(), within.min(self.transfer.connect_timeout)).await

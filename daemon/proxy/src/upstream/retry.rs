@@ -58,7 +58,7 @@ impl UpstreamRetryBudget {
     /// Pays for a retry, if the balance allows it.
     pub(super) fn spend(&self) -> bool {
         let left = |saved| (saved >= REQUESTS_PER_RETRY).then(|| saved - REQUESTS_PER_RETRY);
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, left).is_ok()
+        self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, left).is_ok()
     }
 
     /// Pays for a retry after an idle connection had died, which is always allowed. While the balance is negative, requests use new

@@ -6,7 +6,6 @@ use std::{fs, io};
 
 use arc_swap::ArcSwap;
 use isochrone_config::TransferSpec;
-use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{CertificateError, ClientConfig};
 use tokio_rustls::TlsConnector;
@@ -82,7 +81,7 @@ impl TlsDialer {
     /// # Errors
     /// Which file cannot be used, and why.
     pub(super) fn new(transfer: &TransferSpec) -> Result<Self, String> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = isochrone_crypto::provider();
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions();
         let builder = builder.map_err(|error| format!("TLS cannot be used: {error}"))?;
         let verifier = Arc::new(UpstreamVerifier { trusted: trusted(transfer)?, algorithms: provider.signature_verification_algorithms });

@@ -232,7 +232,7 @@ impl Upstreams {
             probe: OnceLock::new(),
         });
         if let Some(spec) = &basis.health {
-            let host = basis.host.as_deref().and_then(|host| HeaderValue::from_str(host).ok());
+            let host = basis.host.as_deref().and_then(|host| HeaderValue::from_bytes(host.as_bytes()).ok());
             let probe = HealthProbe { spec: spec.clone(), host, seed: self.next_seed() };
             let _ = server.probe.set(BackgroundTask(self.background.spawn(probe.run(Arc::downgrade(&server)))));
         }

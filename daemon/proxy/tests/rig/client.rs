@@ -20,7 +20,7 @@ pub(crate) fn request_to(host: &str, method: &str, target: &str, headers: &str) 
     let mut request = Request::builder().method(method).uri(target).header("host", host);
     for line in headers.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let (name, value) = line.split_once(':').expect("a header");
-        request = request.header(name, value.strip_prefix(' ').unwrap_or(value));
+        request = request.header(name, value.strip_prefix(' ').unwrap_or(value).as_bytes());
     }
     request.body(body::empty()).expect("a valid request")
 }

@@ -153,6 +153,7 @@ async fn is_commit_recorded(registers: &impl Registers, by: &Attempt, until_micr
 ///
 /// # Errors
 /// [`TransactionFailure`], which says whether anything may have been applied.
+#[expect(clippy::result_large_err, reason = "`TransactionFailure` is released")]
 pub async fn transact(
     registers: &impl Registers,
     options: &TransactionOptions,

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use isochrone_ident::{Hlc, Incarnation, NodeId, Version, WallMicros};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::element::Dot;
@@ -28,7 +28,7 @@ impl TagHash {
 /// What an object's base has besides its string.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct CacheOptions {
-    pub(super) tags: SmallVec<[TagHash; 4]>,
+    pub(super) tags: SmallVec<TagHash, 4>,
     /// The value is stale for this long before its deadline.
     pub(super) stale_window_ms: u64,
     /// When a fill was made.
@@ -117,7 +117,7 @@ impl CachedValue {
             base,
             expiry: has_deadline.then_some(Expiry { set: Dot::of(base), deadline: live.expires_at }),
             string: Some(Live { expires_at: None, ..live }),
-            writers: smallvec![(made.node, made.hlc)],
+            writers: SmallVec::inline([(made.node, made.hlc)]),
             cache_options: Some(Arc::new(options)),
             ..RedisObject::default()
         })

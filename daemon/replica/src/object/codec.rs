@@ -437,7 +437,7 @@ impl RedisObject {
         self.is_evicted = is_evicted;
         self.is_remote = is_remote && self.string.is_none();
         decoder.part(has_loss, Decoder::time)?;
-        self.evictors = NodeTimes::from_slice(&decoder.part(has_evictors, Decoder::writers)?);
+        self.evictors = NodeTimes::from(decoder.part(has_evictors, Decoder::writers)?.as_slice());
         self.cache_options = decoder.part(has_options, |decoder| decoder.cache_options().map(Some))?;
         // Release 0.5.0 has a stub for writes that it has lost. It counts as a delete of them.
         if is_stub && self.base.hlc < decoder.latest.at {

@@ -31,7 +31,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use isochrone_ident::{Hlc, Incarnation, NodeId, Version, WallMicros};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 pub use collection::CollectionKind;
 pub use edit::{Edit, EditStamp};
@@ -75,7 +75,7 @@ struct Expiry {
 }
 
 /// A time for each of some nodes, in the order of nodes.
-type NodeTimes = SmallVec<[(NodeId, Hlc); 1]>;
+type NodeTimes = SmallVec<(NodeId, Hlc), 1>;
 
 fn record_time(times: &mut NodeTimes, node: NodeId, at: Hlc) {
     match times.binary_search_by_key(&node, |(known, _)| *known) {
@@ -118,7 +118,7 @@ impl RedisObject {
     /// The object that is equivalent to a plain record. Every replica computes the same one.
     fn of_plain(version: Version, live: Option<&Live>) -> Self {
         let dot = Dot::of(version);
-        let mut object = Self { base: version, writers: smallvec![(dot.node, dot.at)], ..Self::default() };
+        let mut object = Self { base: version, writers: SmallVec::inline([(dot.node, dot.at)]), ..Self::default() };
         let Some(live) = live else { return object };
         object.expiry = live.expires_at.map(|deadline| Expiry { set: dot, deadline: Some(deadline) });
         match CollectionKind::decode(live) {
@@ -201,8 +201,8 @@ impl RedisObject {
         self.created = if self.created > cut.at { self.created } else { Hlc::ZERO };
         self.settled = if self.settled > cut.at { self.settled } else { Hlc::ZERO };
         self.counter = self.counter.filtered(|dot, _| dot >= cut);
-        self.writers.retain(|&mut (node, at)| Dot { at, node } >= cut);
-        self.evictors.retain(|&mut (node, at)| Dot { at, node } >= cut);
+        self.writers.retain(|&(node, at)| Dot { at, node } >= cut);
+        self.evictors.retain(|&(node, at)| Dot { at, node } >= cut);
         self.elements = self.elements.filtered(&|_, dot, _| dot >= cut);
         self.elements.prune(self.settled);
     }
@@ -384,7 +384,7 @@ impl RedisObject {
             string: self.string.clone().filter(|_| self.string_logged_at() > since),
             counter: self.counter.clone(),
             elements: self.elements.changed_since(since),
-            writers: smallvec![(node, latest)],
+            writers: SmallVec::inline([(node, latest)]),
             evictors: self.evictors.clone(),
             deletion: self.deletion.clone(),
             cache_options: self.cache_options.clone(),

@@ -88,7 +88,7 @@ impl PartEncoder<'_> {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(value, Vec::new()).expect("serializing these types into a Vec cannot fail")
+    postcard::to_vec(value).expect("serializing these types into a Vec cannot fail")
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {

@@ -109,7 +109,7 @@ struct Records {
 
 impl Records {
     fn id_of(&mut self, record: Record) -> RecordId {
-        *self.ids.entry(postcard::to_extend(&record, Vec::new()).expect("it encodes")).or_insert_with(|| {
+        *self.ids.entry(postcard::to_vec(&record).expect("it encodes")).or_insert_with(|| {
             self.all.push(record);
             RecordId::try_from(self.all.len() - 1).expect("few records")
         })

@@ -17,7 +17,7 @@ fn edited(held: Record, change: Edit, version: Version) -> Record {
 fn merged(one: &Record, other: &Record) -> Record {
     let record = one.clone().merge(other.clone()).expect("they merge");
     assert_eq!(other.clone().merge(one.clone()), Ok(record.clone()));
-    let bytes = postcard::to_extend(&record, Vec::new()).expect("it encodes");
+    let bytes = postcard::to_vec(&record).expect("it encodes");
     postcard::from_bytes(&bytes).expect("it decodes")
 }
 

@@ -141,7 +141,7 @@ pub(crate) fn put(value: &str, context: Option<RegisterContext>) -> Change {
 
 /// The bytes that replicas compare (E6).
 pub(crate) fn bytes(state: &Typed) -> Vec<u8> {
-    postcard::to_allocvec(state).expect("encodes")
+    postcard::to_vec(state).expect("encodes")
 }
 
 pub(crate) const TYPED_KINDS: [Kind; 4] = [Kind::Counter, Kind::Set, Kind::Map, Kind::Register];

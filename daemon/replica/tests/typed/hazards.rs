@@ -180,7 +180,7 @@ fn e6_the_bytes_of_the_crates_sets_differ_between_equal_sets() {
         (0..64).for_each(|member| set.apply(set.add(member, set.read_ctx().derive_add_ctx(7))));
         set
     };
-    let encoded = |set: &Orswot<u32, u8>| postcard::to_allocvec(set).expect("encodes");
+    let encoded = |set: &Orswot<u32, u8>| postcard::to_vec(set).expect("encodes");
     let (first, mut others) = (build(), (0..8).map(|_| build()));
     let differs = |other: Orswot<u32, u8>| other == first && encoded(&other) != encoded(&first);
     assert!(others.any(differs), "the hazard that E6 guards against is still there");

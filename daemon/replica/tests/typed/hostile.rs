@@ -79,7 +79,7 @@ proptest! {
         for mut daemon in states() {
             for change in [count_once(5, 79), update(&["d"], &["b"]), map(&[("g", "v")], &["m"], &[("o", 1)]), put("c", None)] {
                 let Ok(delta) = daemon.write(70, None, &change) else { continue };
-                let bytes = damaged(postcard::to_allocvec(&delta).expect("encodes"), &damage);
+                let bytes = damaged(postcard::to_vec(&delta).expect("encodes"), &damage);
                 if let Ok(delta) = postcard::from_bytes::<Delta>(&bytes) {
                     let _ = Typed::apply(None, &delta);
                     let _ = Typed::apply(daemon.state.as_ref(), &delta);

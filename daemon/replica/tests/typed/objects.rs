@@ -23,7 +23,7 @@ fn merge(one: &Record, other: &Record) -> Record {
 }
 
 fn encoded(record: &Record) -> Vec<u8> {
-    postcard::to_extend(record, Vec::new()).expect("encodes")
+    postcard::to_vec(record).expect("encodes")
 }
 
 fn packed(object: &RedisObject) -> Vec<u8> {

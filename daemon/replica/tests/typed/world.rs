@@ -175,7 +175,7 @@ impl World {
     }
 
     fn apply(&mut self, from: usize, to: usize, event: EventId, delta: &Delta) {
-        let delta: Delta = postcard::from_bytes(&postcard::to_allocvec(delta).expect("encodes")).expect("decodes");
+        let delta: Delta = postcard::from_bytes(&postcard::to_vec(delta).expect("encodes")).expect("decodes");
         match Typed::apply(self.replicas[to].state.as_ref(), &delta).expect("no conflict") {
             Applied::Changed(next) => {
                 self.replicas[to].state = Some(next);

@@ -60,6 +60,8 @@ fn govern(store: &Store, sites: Option<&ProxiedSites>, stopped: &mpsc::Receiver<
     let mut group_due = Instant::now();
     let mut previous = 0;
     while let Some(own) = anonymous_bytes(&status) {
+        // The allocator returns freed memory only while it is used. An idle process, such as a replaced one, would keep it.
+        mimalloc::collect(false);
         if Instant::now() >= group_due {
             others = group_usage_bytes().unwrap_or(0).saturating_sub(own);
             group_due = Instant::now() + GROUP_INTERVAL;

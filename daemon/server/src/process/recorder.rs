@@ -195,7 +195,7 @@ impl HistogramFn for HistogramBuckets {
         shard.counts[self.bounds.partition_point(|bound| *bound < value)].fetch_add(1, Ordering::Relaxed);
         let with_it = |sum| Some((f64::from_bits(sum) + value).to_bits());
         // Retries until it succeeds.
-        let _ = shard.sum.fetch_update(Ordering::Relaxed, Ordering::Relaxed, with_it);
+        let _ = shard.sum.try_update(Ordering::Relaxed, Ordering::Relaxed, with_it);
     }
 }
 

@@ -40,7 +40,8 @@ impl WhyRequest {
         }
         let header = |(name, value): (&String, &String)| -> Result<_, String> {
             let name: HeaderName = name.parse().map_err(|_| format!("{name:?} is not a valid header name"))?;
-            let value = HeaderValue::from_str(value).map_err(|_| format!("the value of the header `{name}` has a control character"))?;
+            let value = HeaderValue::from_bytes(value.as_bytes())
+                .map_err(|_| format!("the value of the header `{name}` has a control character"))?;
             Ok((name, value))
         };
         self.fields.iter().map(header).collect()

@@ -71,8 +71,7 @@ impl CollectorLink {
     fn new(endpoint: &str, timeout: Duration) -> anyhow::Result<Self> {
         ensure!(!endpoint.starts_with("h2c:"), "it must start with http:// or https://; OTLP over gRPC is not supported");
         let url = format!("{}{PATH}", endpoint.trim_end_matches('/').trim_end_matches(PATH));
-        // An error only means that a provider is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        isochrone_crypto::install_provider();
         let client = reqwest::blocking::Client::builder().timeout(timeout).no_proxy().redirect(reqwest::redirect::Policy::none());
         // Plain HTTP must work on a machine that has no root certificates.
         let client = if url.starts_with("http:") { client.tls_certs_only([]) } else { client };

@@ -13,7 +13,7 @@ use crate::{ReadError, Store};
 /// About as many misses as a processor can have outstanding.
 pub(crate) const PREFETCH_KEYS: usize = 16;
 
-pub(crate) type PrefetchList<T> = smallvec::SmallVec<[T; PREFETCH_KEYS]>;
+pub(crate) type PrefetchList<T> = smallvec::SmallVec<T, PREFETCH_KEYS>;
 
 /// Makes the processor load the values.
 pub(crate) fn touch<T>(values: impl IntoIterator<Item = T>) {

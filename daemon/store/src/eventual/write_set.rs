@@ -203,7 +203,7 @@ impl Write {
 
 /// Returns the encoded size of a value.
 fn encoded_bytes<T: Serialize>(value: &T) -> usize {
-    postcard::experimental::serialized_size(value).unwrap_or(usize::MAX / 4)
+    postcard::serialized_size(value).unwrap_or(usize::MAX / 4)
 }
 
 /// A response to store under its request key, so that a retry gets the same response.

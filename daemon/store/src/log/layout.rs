@@ -80,7 +80,7 @@ impl FileLayout {
     fn head(&self) -> [u8; HEAD_BYTES] {
         let mut head = [0; HEAD_BYTES];
         let words = [MAGIC, self.magic, self.half_bytes.to_le_bytes()];
-        head.chunks_exact_mut(8).zip(words).for_each(|(chunk, word)| chunk.copy_from_slice(&word));
+        head[..size_of_val(&words)].copy_from_slice(words.as_flattened());
         let sum = xxh3_64(&head[..SUM_AT]);
         head[SUM_AT..].copy_from_slice(&sum.to_le_bytes());
         head

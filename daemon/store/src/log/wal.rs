@@ -109,11 +109,11 @@ struct FrameHeader {
 impl FrameHeader {
     fn write(&self, magic: [u8; 8], frame: &mut [u8]) {
         let words = [u64::from_le_bytes(magic), self.body_bytes, self.salt, self.number, self.previous, self.sum];
-        frame[..HEAD_BYTES].chunks_exact_mut(8).zip(words).for_each(|(chunk, word)| chunk.copy_from_slice(&word.to_le_bytes()));
+        frame[..HEAD_BYTES].copy_from_slice(words.map(u64::to_le_bytes).as_flattened());
     }
 
     fn read(magic: [u8; 8], bytes: &[u8]) -> Option<Self> {
-        let mut words = bytes.get(..HEAD_BYTES)?.chunks_exact(8).map(|chunk| chunk.try_into().map_or(0, u64::from_le_bytes));
+        let mut words = bytes.get(..HEAD_BYTES)?.as_chunks().0.iter().copied().map(u64::from_le_bytes);
         let mut next = || words.next().unwrap_or_default();
         let found = next();
         let head = Self { body_bytes: next(), salt: next(), number: next(), previous: next(), sum: next() };

@@ -60,9 +60,9 @@ impl From<ReadRow> for Row {
 
 /// Encodes `rows` as a frame, leaving space for the header.
 pub(super) fn frame_of(rows: &[Row]) -> Vec<u8> {
-    rows.iter()
-        .map(WrittenRow::from)
-        .fold(new_frame(), |frame, row| postcard::to_extend(&row, frame).expect("serializing these types into a Vec cannot fail"))
+    rows.iter().map(WrittenRow::from).fold(new_frame(), |frame, row| {
+        postcard::serialize_with_flavor(&row, frame).expect("serializing these types into a Vec cannot fail")
+    })
 }
 
 /// Decodes a frame's rows. Returns `None` if the body is malformed.

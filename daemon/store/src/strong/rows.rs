@@ -147,7 +147,7 @@ mod tests {
     fn the_bytes_of_a_head_on_disk_never_change() {
         let head =
             KeyHead { standing: RowStanding::Live, ballot: ballot(5), revision: Revision(6), value_bytes: 7, expires: Some(WallMicros(8)) };
-        assert_eq!(postcard::to_allocvec(&head), Ok(vec![2, 5, 3, 4, 6, 7, 1, 8]));
+        assert_eq!(postcard::to_vec(&head), Ok(vec![2, 5, 3, 4, 6, 7, 1, 8]));
     }
 
     #[test]

@@ -160,7 +160,7 @@ fn a_stored_response_includes_the_new_counter_value() {
             ..one(count("hits", 2, hlc))
         };
         assert_eq!(store.commit(set(2)).await.expect("commits").earlier, None);
-        let expected = [b"v".as_slice(), &postcard::to_allocvec(&42_i64).expect("encodes")].concat();
+        let expected = [b"v".as_slice(), &postcard::to_vec(&42_i64).expect("encodes")].concat();
         assert_eq!(store.commit(set(3)).await.expect("commits").earlier.as_deref(), Some(expected.as_slice()));
         assert_eq!(counted(&store, "hits"), Some(View::Counter(42)));
         let logged = &store.log_after(Sequence(1), 9).expect("reads").operations;

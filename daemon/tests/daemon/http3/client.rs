@@ -49,7 +49,7 @@ pub(crate) fn endpoint(server: &Server) -> quinn::Endpoint {
 pub(crate) fn trusting(ca: &[u8]) -> quinn::Endpoint {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from(ca.to_vec())).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = isochrone_crypto::provider();
     let builder = rustls::ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS13]).unwrap();
     let mut tls = builder.with_root_certificates(roots).with_no_client_auth();
     tls.alpn_protocols = vec![b"h3".to_vec()];

@@ -24,7 +24,7 @@ impl FakeDaemon {
     pub(crate) fn over_tls(own: &CertificatePem) -> Self {
         let chain = isochrone_pem::certificates(own.certificate.as_bytes()).expect("reads");
         let key = isochrone_pem::private_key(own.key.as_bytes()).expect("reads");
-        let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let builder = ServerConfig::builder_with_provider(isochrone_crypto::provider());
         let builder = builder.with_safe_default_protocol_versions().expect("versions").with_no_client_auth();
         let config = Arc::new(builder.with_single_cert(chain, key).expect("they belong together"));
         Self::start("https", move |stream, respond| {

@@ -250,7 +250,7 @@ fn field(name: &str, value: &str) -> Result<(Arc<str>, Arc<str>), ApiProblem> {
     if RESERVED_HEADERS.contains(&lower.as_str()) {
         return Err(ApiProblem::malformed(format!("the header `{lower}` is reserved for the daemon; remove it")));
     }
-    if HeaderName::try_from(lower.as_str()).is_err() || HeaderValue::try_from(value).is_err() {
+    if HeaderName::try_from(lower.as_str()).is_err() || HeaderValue::from_bytes(value.as_bytes()).is_err() {
         return Err(ApiProblem::malformed(format!("the header `{}` has an invalid name or value", name.escape_debug())));
     }
     Ok((lower.into(), value.into()))

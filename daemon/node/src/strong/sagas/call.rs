@@ -26,8 +26,7 @@ impl HttpCaller {
     fn client(&self, is_tls: bool) -> Result<&Client, String> {
         let held = if is_tls { &self.tls } else { &self.plain };
         let made = held.get_or_init(|| {
-            // An error only means that a provider is already installed.
-            let _ = rustls::crypto::ring::default_provider().install_default();
+            isochrone_crypto::install_provider();
             let builder = Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none()).pool_max_idle_per_host(4);
             // Plain HTTP needs no root certificates, and must work on a machine that has none.
             let builder = if is_tls { builder } else { builder.tls_certs_only([]) };
@@ -61,7 +60,7 @@ impl HttpCaller {
         let key = if options.http_key_quoted { format!("\"{key}\"") } else { key.to_owned() };
         let mut request = client.request(method, url).timeout(options.http_timeout).header("idempotency-key", key).body(call.body.clone());
         for (name, value) in &call.headers {
-            request = request.header(name.as_ref(), value.as_ref());
+            request = request.header(name.as_ref(), value.as_bytes());
         }
         match request.send().await {
             Ok(response) => classify_response(response).await,

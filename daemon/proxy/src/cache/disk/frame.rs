@@ -9,7 +9,7 @@ pub(super) const HEAD_BYTES: usize = 12;
 
 /// A record as it is written.
 pub(super) fn frame(record: &impl Serialize) -> Vec<u8> {
-    let mut bytes = postcard::to_extend(record, vec![0; HEAD_BYTES]).expect("plain values can be written");
+    let mut bytes = postcard::serialize_with_flavor(record, vec![0; HEAD_BYTES]).expect("plain values can be written");
     let length = u32::try_from(bytes.len() - HEAD_BYTES).expect("records are far below 4 GiB");
     let checksum = xxh3_64(&bytes[HEAD_BYTES..]);
     bytes[..4].copy_from_slice(&length.to_le_bytes());

@@ -73,7 +73,7 @@ impl SimulatedFiles {
 }
 
 fn count_down(counter: &AtomicU64) -> bool {
-    counter.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| count.checked_sub(1)).is_ok()
+    counter.try_update(Ordering::Relaxed, Ordering::Relaxed, |count| count.checked_sub(1)).is_ok()
 }
 
 impl CacheFiles for SimulatedFiles {

@@ -116,7 +116,7 @@ fn convert_request(
         return Ok((request.map(|()| upload), None));
     }
     let protocol = protocol
-        .and_then(|protocol| HeaderValue::try_from(protocol.as_str()).ok())
+        .and_then(|protocol| HeaderValue::from_bytes(protocol.as_str().as_bytes()).ok())
         .ok_or(FrontRefusal::Invalid(InvalidRequest::Connect))?;
     *request.method_mut() = Method::GET;
     let headers = request.headers_mut();

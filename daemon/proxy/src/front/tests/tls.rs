@@ -49,7 +49,7 @@ impl Folder {
     fn client(&self, versions: &[&'static SupportedProtocolVersion]) -> TlsConnector {
         let mut roots = RootCertStore::empty();
         self.roots.iter().for_each(|root| roots.add(root.clone()).expect("a root"));
-        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let builder = ClientConfig::builder_with_provider(isochrone_crypto::provider());
         let config = builder.with_protocol_versions(versions).expect("known").with_root_certificates(roots).with_no_client_auth();
         TlsConnector::from(Arc::new(config))
     }

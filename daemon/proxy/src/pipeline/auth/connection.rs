@@ -69,7 +69,7 @@ impl Authenticator {
             let port = if port == 443 || input.port.is_none_or(|own| own == 80) { String::new() } else { format!(":{port}") };
             let location = format!("https://{}{port}{}", input.host, if head.target.starts_with('/') { head.target } else { "/" });
             let redirect = AuthDenial::new(StatusCode::PERMANENT_REDIRECT, "redirect", "this site uses HTTPS").without_warning();
-            return Err(HeaderValue::try_from(location)
+            return Err(HeaderValue::from_bytes(location.as_bytes())
                 .into_iter()
                 .fold(redirect, |redirect, location| redirect.with_header(LOCATION, location)));
         }

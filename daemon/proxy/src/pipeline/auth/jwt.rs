@@ -27,7 +27,7 @@ fn denial(error: TokenError) -> AuthDenial {
         TokenError::NoKeys => AuthDenial::unavailable(error),
         TokenError::Invalid(JwtError::Claim) => AuthDenial::forbidden(error),
         TokenError::Invalid(_) => {
-            let challenge = HeaderValue::try_from(format!("Bearer error=\"invalid_token\", error_description=\"{error}\""));
+            let challenge = HeaderValue::from_bytes(format!("Bearer error=\"invalid_token\", error_description=\"{error}\"").as_bytes());
             AuthDenial::invalid(error, challenge.expect("the texts are ASCII"))
         }
     }

@@ -72,7 +72,7 @@ fn head(method: &str, target: &str, lines: &[(&str, &str)]) -> Parts {
         request = request.header("host", "shop.example");
     }
     for (name, value) in lines.iter().filter(|(name, _)| !name.is_empty()) {
-        request = request.header(*name, *value);
+        request = request.header(*name, value.as_bytes());
     }
     request.body(()).expect("a request").into_parts().0
 }
@@ -102,7 +102,7 @@ fn refusal(table: &Table, method: &str, target: &str, lines: &[(&str, &str)]) ->
 }
 
 fn header_map(lines: &[(&'static str, &str)]) -> HeaderMap {
-    lines.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_str(value).expect("a value"))).collect()
+    lines.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_bytes(value.as_bytes()).expect("a value"))).collect()
 }
 
 async fn body_of(direct: DirectResponse) -> String {

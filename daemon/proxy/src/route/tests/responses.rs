@@ -98,6 +98,14 @@ fn clients_get_the_routes_headers_and_no_tags() {
 }
 
 #[test]
+fn a_routes_header_can_have_text_beyond_ascii() {
+    let route = RouteSpec { response_fields: [("x-branch".to_owned(), "Köln".to_owned())].into(), ..RouteSpec::default() };
+    let mut response = response_parts(200, &[]);
+    get(&table(&[shop(route, Vec::new())]), "/", &[]).finish(&mut response);
+    assert_eq!(response.headers, header_map(&[("x-branch", "Köln")]));
+}
+
+#[test]
 fn browsers_get_a_lifetime_of_their_own() {
     let route = RouteSpec { browser_ttl: Some(Duration::from_secs(60)), ..RouteSpec::default() };
     let request = get(&table(&[shop(route, Vec::new())]), "/", &[]);

@@ -47,7 +47,7 @@ async fn fetch(served: &[u8], key: &KeyPair, trusted: Option<&[u8]>, version: &'
     use base64::Engine;
     let key = ring::sign::any_supported_type(&PrivateKeyDer::try_from(key.serialize_der()).unwrap()).unwrap();
     let resolver = SingleCertAndKey::from(CertifiedKey::new(vec![CertificateDer::from(served.to_vec())], key));
-    let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider())).with_protocol_versions(&[version]).unwrap();
+    let builder = ServerConfig::builder_with_provider(isochrone_crypto::provider()).with_protocol_versions(&[version]).unwrap();
     let acceptor = TlsAcceptor::from(Arc::new(builder.with_no_client_auth().with_cert_resolver(Arc::new(resolver))));
     let net = MemoryNet::default();
     let mut connections = net.listen("10.0.0.1:443".parse().unwrap());

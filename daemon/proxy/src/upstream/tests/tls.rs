@@ -51,7 +51,7 @@ fn path(file: &NamedTempFile) -> String {
 /// With `clients`, it requires a client certificate from that CA.
 fn serve(net: &MemoryNet, authority: &Authority, name: &str, clients: Option<&Authority>) -> Origin {
     let (certificate, key) = authority.sign(name);
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = isochrone_crypto::provider();
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions().unwrap();
     let builder = match clients {
         None => builder.with_no_client_auth(),

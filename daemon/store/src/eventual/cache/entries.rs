@@ -276,7 +276,7 @@ impl SlotEntries {
     }
 
     /// Returns the positions of each namespace and kind, in order. Most slots have only one, and are not sorted for that.
-    pub(super) fn key_spaces(&mut self) -> SmallVec<[Range<usize>; 2]> {
+    pub(super) fn key_spaces(&mut self) -> SmallVec<Range<usize>, 2> {
         if self.key_space.is_none() {
             self.sort();
         }

@@ -149,7 +149,7 @@ impl SpillIndex {
     }
 
     /// The generations in which a key may have a row, latest first.
-    pub(crate) fn generations_of(&self, slot: Slot, name: BorrowedName<'_>) -> SmallVec<[u32; 4]> {
+    pub(crate) fn generations_of(&self, slot: Slot, name: BorrowedName<'_>) -> SmallVec<u32, 4> {
         let mut found = SmallVec::new();
         if let Some(SlotIndex { tags, generations }) = lock(&self.slots).get(slot.index()) {
             let tag = name.tag();

@@ -8,7 +8,7 @@ use isochrone_ident::{Hlc, Incarnation, NodeId, Version, WallMicros};
 use isochrone_replica::internal::memory_bytes;
 use isochrone_replica::{Causes, Live, Record, RedisObject, State, is_object_version};
 use serde::{Deserialize, Serialize};
-use smallvec::{Array, SmallVec};
+use smallvec::SmallVec;
 
 use super::name::BorrowedName;
 use crate::eventual::cached_read::touch;
@@ -24,12 +24,12 @@ const WHOLE_OVERHEAD_BYTES: usize = 256;
 /// them is inline, because each pointer to follow is a CPU cache miss.
 #[derive(Default)]
 pub(super) struct CopyDictionary {
-    namespaces: SmallVec<[SmallVec<[u8; 16]>; 1]>,
-    writers: SmallVec<[(NodeId, Incarnation); 2]>,
+    namespaces: SmallVec<SmallVec<u8, 16>, 1>,
+    writers: SmallVec<(NodeId, Incarnation), 2>,
 }
 
 /// Returns the index of an item in `list`, appending the item if it is missing. Returns `None` if the index does not fit in a byte.
-fn number_in<T>(list: &mut SmallVec<impl Array<Item = T>>, is_it: impl Fn(&T) -> bool, new: impl FnOnce() -> T) -> Option<u8> {
+fn number_in<T, const INLINE: usize>(list: &mut SmallVec<T, INLINE>, is_it: impl Fn(&T) -> bool, new: impl FnOnce() -> T) -> Option<u8> {
     let number = list.iter().position(is_it).unwrap_or(list.len());
     let byte = u8::try_from(number).ok()?;
     if number == list.len() {
@@ -142,8 +142,7 @@ pub(super) fn pack<T>(
         version.incarnation = Incarnation(0);
     }
     let flags = if is_shared { flags } else { flags | HAS_INCARNATION };
-    let (flags, more) =
-        if more == RareFields::default() { (flags, Vec::new()) } else { (flags | HAS_MORE, postcard::to_extend(&more, Vec::new()).ok()?) };
+    let (flags, more) = if more == RareFields::default() { (flags, Vec::new()) } else { (flags | HAS_MORE, postcard::to_vec(&more).ok()?) };
     let (writer, time) = (dictionary.writer(version)?, version.hlc.0.to_le_bytes());
     let incarnation = if flags & HAS_INCARNATION != 0 { &incarnation[..] } else { &[] };
     Some(join(&[&head(flags)[..head_bytes], name.key, &[writer], &time, incarnation, &more, value]))

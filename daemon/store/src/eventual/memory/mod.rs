@@ -172,7 +172,7 @@ impl MemoryTier {
 
     /// Takes back a part of what is lent, for a record that moves here.
     pub(crate) fn repay(&self, bytes: u64) {
-        let _ = self.lent.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |lent| Some(lent.saturating_sub(bytes)));
+        let _ = self.lent.try_update(Ordering::Relaxed, Ordering::Relaxed, |lent| Some(lent.saturating_sub(bytes)));
     }
 
     /// Limits cached and dirty values to `bytes`, beside `key_bytes` of keys, and evicts as needed.

@@ -151,7 +151,7 @@ impl Stamp {
         let (first, last) = (range.start / CELL, range.end.div_ceil(CELL));
         let mut bytes = vec![b'.'; ((last - first) * CELL) as usize];
         let base = self.first_cell();
-        for (cell, index) in bytes.chunks_exact_mut(CELL as usize).zip(first..) {
+        for (cell, index) in bytes.as_chunks_mut::<{ CELL as usize }>().0.iter_mut().zip(first..) {
             cell[..8].copy_from_slice(&(base | index).to_be_bytes());
         }
         bytes.truncate((range.end - first * CELL) as usize);
