@@ -81,6 +81,8 @@ pub(super) fn prepare_process() {
 fn return_freed_memory_promptly() {
     const SMALL_BYTES: u64 = 2 << 30;
     const PURGE_DELAY_MILLIS: c_long = 10;
+    // The allocator would multiply the delay by four.
+    mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_mult, 1);
     if std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() && memory_limit_bytes() <= SMALL_BYTES {
         mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, PURGE_DELAY_MILLIS);
     }
