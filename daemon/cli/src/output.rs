@@ -3,6 +3,8 @@
 use std::io::{self, Write};
 
 use serde_json::Value;
+use time::UtcDateTime;
+use time::format_description::well_known::Rfc3339;
 
 use super::args::OutputFormat;
 
@@ -96,7 +98,8 @@ pub(crate) fn printable(value: &Value) -> String {
 
 /// Formats seconds since 1970 as in RFC 3339.
 pub(crate) fn utc(seconds: i64) -> String {
-    chrono::DateTime::from_timestamp(seconds, 0).unwrap_or_default().to_rfc3339_opts(chrono::SecondsFormat::Secs, true)
+    let time = UtcDateTime::from_unix_timestamp(seconds).unwrap_or(UtcDateTime::UNIX_EPOCH);
+    time.format(&Rfc3339).unwrap_or_default()
 }
 
 /// Formats any JSON value as indented text: objects as `name: value` lines, and arrays of objects as tables. Used for responses whose

@@ -4,10 +4,11 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use chrono::{DateTime, Utc};
 use clap::{Args, Subcommand};
 use isochrone_config::ByteSize;
 use isochrone_ident::Namespace;
+use time::macros::format_description;
+use time::{OffsetDateTime, UtcDateTime};
 
 use crate::args::AdminAccess;
 use crate::units;
@@ -137,7 +138,7 @@ pub(super) struct BackupSelector {
     pub(super) id: Option<String>,
     /// Use the newest backup at or before this time, such as 2026-03-01T14:30:00Z.
     #[arg(long, value_name = "TIME", conflicts_with = "id", value_parser = time)]
-    pub(super) at: Option<DateTime<Utc>>,
+    pub(super) at: Option<UtcDateTime>,
 }
 
 /// The location to read backups from.
@@ -185,10 +186,17 @@ fn size(text: &str) -> Result<u64, String> {
     text.parse().map(ByteSize::as_u64).map_err(|error| error.to_string())
 }
 
-fn time(text: &str) -> Result<DateTime<Utc>, String> {
-    let text = text.trim().to_uppercase().replace("UTC", "Z").replacen('T', " ", 1);
-    let read = ["%F %T%.f %#z", "%F %R %#z"].iter().find_map(|form| DateTime::parse_from_str(&text, form).ok());
-    read.map(|time| time.to_utc())
+fn time(text: &str) -> Result<UtcDateTime, String> {
+    let format = format_description!(
+        version = 2,
+        "[year]-[month padding:none]-[day padding:none] [hour padding:none]:[minute][optional [:[second][optional [.[subsecond]]]]]\
+         [offset_hour sign:mandatory][optional [[optional [:]][offset_minute]]]"
+    );
+    let text = text.trim().to_uppercase().replace("UTC", "Z").replace('Z', "+00");
+    let (date, clock) = text.split_once(['T', ' ']).unwrap_or_default();
+    let parsed = OffsetDateTime::parse(&format!("{date} {}", clock.replace(' ', "")), format).ok();
+    parsed
+        .and_then(OffsetDateTime::checked_to_utc)
         .ok_or_else(|| "expected a date, time and time zone, such as 2026-03-01T14:30:00Z or '2026-03-01 15:30 +01:00'".to_owned())
 }
 
@@ -204,8 +212,9 @@ mod tests {
             "2026-03-01 15:30 +01:00",
             " 2026-03-01 14:30:00 UTC",
             "2026-03-01T09:30-05",
+            "2026-3-1 20:00:00 +0530",
         ] {
-            assert_eq!(time(text).map(|time| time.timestamp()), Ok(1_772_375_400), "{text}");
+            assert_eq!(time(text).map(UtcDateTime::unix_timestamp), Ok(1_772_375_400), "{text}");
         }
         assert!(["2026-03-01 14:30", "2026-03-01", "01/03/2026 14:30Z"].iter().all(|text| time(text).is_err()));
     }

@@ -2,8 +2,10 @@
 //!
 //! Ids sort in the order in which the backups were made. An id starts with the backup's time, unless the clock was behind the previous id.
 
-use chrono::{DateTime, NaiveDateTime, TimeDelta, Utc};
 use isochrone_ident::WallMicros;
+use time::format_description::StaticFormatDescription;
+use time::macros::format_description;
+use time::{SignedDuration, UtcDateTime};
 
 use super::args::BackupSelector;
 use super::identity::ClusterIdentity;
@@ -11,18 +13,19 @@ use super::location::BackupLocation;
 use super::manifest::{BackupManifest, date};
 use crate::failure::{CommandFailure, ExitReason};
 
-const ID_TIME: &str = "%Y%m%dT%H%M%S%.3fZ";
+const ID_TIME: StaticFormatDescription = format_description!("[year][month][day]T[hour][minute][second].[subsecond digits:3]Z");
 
 /// Returns an id that sorts after `previous`, even if the clock went backwards.
 pub(super) fn new_id(at: WallMicros, previous: Option<&str>) -> String {
-    let earliest = previous.and_then(time_of).and_then(|time| time.checked_add_signed(TimeDelta::milliseconds(1)));
-    format!("{}-{:04x}", date(at).max(earliest.unwrap_or_default()).format(ID_TIME), rand::random::<u16>())
+    let earliest = previous.and_then(time_of).and_then(|time| time.checked_add(SignedDuration::MILLISECOND));
+    let time = date(at).max(earliest.unwrap_or(UtcDateTime::UNIX_EPOCH));
+    format!("{}-{:04x}", time.format(ID_TIME).expect("the format has only a date and a time"), rand::random::<u16>())
 }
 
 /// Parses the time in an id, which is never earlier than the backup's time. Returns `None` if the text is not an id.
-pub(super) fn time_of(id: &str) -> Option<DateTime<Utc>> {
+pub(super) fn time_of(id: &str) -> Option<UtcDateTime> {
     let (time, _) = id.split_once('-').filter(|(_, suffix)| u16::from_str_radix(suffix, 16).is_ok())?;
-    Some(NaiveDateTime::parse_from_str(time, ID_TIME).ok()?.and_utc())
+    UtcDateTime::parse(time, ID_TIME).ok()
 }
 
 /// Lists the ids of the backups in a location, oldest first.
@@ -77,13 +80,27 @@ impl BackupSelector {
         let ids = non_empty_ids(&location).await?;
         for id in ids.iter().rev().filter(|id| self.id.as_ref().is_none_or(|wanted| wanted.trim() == *id)) {
             let manifest = BackupManifest::fetch(&location, id).await?;
-            let time = manifest.as_ref().map_or_else(|_| time_of(id).unwrap_or_default(), |manifest| date(manifest.at));
+            let time = manifest.as_ref().map_or_else(|_| time_of(id).unwrap_or(UtcDateTime::UNIX_EPOCH), |manifest| date(manifest.at));
             // `backup list` prints milliseconds, and `--at` has to accept what it prints.
-            if self.at.is_none_or(|at| time.timestamp_millis() <= at.timestamp_millis()) {
+            if self.at.is_none_or(|at| time.truncate_to_millisecond() <= at) {
                 return Ok((location, manifest?));
             }
         }
         let detail = format!("the oldest is {}; `isochrone backup list` shows all", ids[0]);
         Err(CommandFailure::new(ExitReason::Absent, "there is no such backup", detail))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_has_its_time_and_follows_the_previous_one() {
+        let at = WallMicros(1_772_375_400_007_900);
+        let id = new_id(at, None);
+        assert!(id.starts_with("20260301T143000.007Z-"), "{id}");
+        assert!(new_id(WallMicros(0), Some(&id)).starts_with("20260301T143000.008Z-"));
+        assert_eq!(time_of("notes-1"), None);
     }
 }

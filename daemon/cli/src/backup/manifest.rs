@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use chrono::{DateTime, SecondsFormat, Utc};
 use isochrone_config::Mode;
 use isochrone_ident::{ClusterName, Namespace, WallMicros};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
+use time::UtcDateTime;
+use time::macros::format_description;
 
 use super::location::BackupLocation;
 use crate::failure::CommandFailure;
@@ -69,12 +70,13 @@ pub(super) fn sha256(bytes: &[u8]) -> String {
     Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-pub(super) fn date(at: WallMicros) -> DateTime<Utc> {
-    DateTime::from_timestamp_micros(at.0.cast_signed()).unwrap_or_default()
+pub(super) fn date(at: WallMicros) -> UtcDateTime {
+    UtcDateTime::from_unix_timestamp_nanos(i128::from(at.0) * 1000).unwrap_or(UtcDateTime::UNIX_EPOCH)
 }
 
 pub(super) fn time_text(at: WallMicros) -> String {
-    date(at).to_rfc3339_opts(SecondsFormat::Millis, true)
+    let format = format_description!("[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:3]Z");
+    date(at).format(format).expect("the format has only a date and a time")
 }
 
 pub(super) fn name_of(id: &str) -> String {

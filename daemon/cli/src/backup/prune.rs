@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use chrono::{DateTime, Utc};
 use serde_json::json;
+use time::UtcDateTime;
 
 use super::args::{PruneArgs, RetentionArgs};
 use super::location::{BackupLocation, FileListing};
@@ -41,9 +41,9 @@ impl PruneCandidate {
         })
     }
 
-    fn id_and_time(&self) -> (&str, DateTime<Utc>) {
+    fn id_and_time(&self) -> (&str, UtcDateTime) {
         let time = self.manifest.as_ref().map(|manifest| manifest::date(manifest.at));
-        (&self.id, time.or_else(|| catalog::time_of(&self.id)).unwrap_or_default())
+        (&self.id, time.or_else(|| catalog::time_of(&self.id)).unwrap_or(UtcDateTime::UNIX_EPOCH))
     }
 }
 

@@ -2,21 +2,21 @@
 
 use std::collections::BTreeSet;
 
-use chrono::{DateTime, Datelike, Utc};
+use time::UtcDateTime;
 
 use super::args::RetentionArgs;
 
 /// Maps a time to its day, week or month in UTC.
-type Period = fn(&DateTime<Utc>) -> (i32, u32);
+type Period = fn(&UtcDateTime) -> (i32, u16);
 
 impl RetentionArgs {
     /// Returns the ids to keep. `backups` is sorted newest first. Every rule keeps the newest backup.
-    pub(super) fn select<'a>(&self, backups: &[(&'a str, DateTime<Utc>)]) -> BTreeSet<&'a str> {
+    pub(super) fn select<'a>(&self, backups: &[(&'a str, UtcDateTime)]) -> BTreeSet<&'a str> {
         let mut kept: BTreeSet<_> = backups.iter().take(self.keep.map_or(0, usize::from)).map(|(id, _)| *id).collect();
         let rules: [(_, Period); 3] = [
             (self.keep_daily, |time| (time.year(), time.ordinal())),
-            (self.keep_weekly, |time| (time.iso_week().year(), time.iso_week().week())),
-            (self.keep_monthly, |time| (time.year(), time.month())),
+            (self.keep_weekly, |time| (time.to_iso_week_date().0, time.iso_week().into())),
+            (self.keep_monthly, |time| (time.year(), u8::from(time.month()).into())),
         ];
         for (count, period) in rules {
             let mut seen = BTreeSet::new();
@@ -31,13 +31,16 @@ impl RetentionArgs {
 mod tests {
     use std::num::NonZeroUsize;
 
+    use time::format_description::well_known::Rfc3339;
+
     use super::*;
 
     /// Returns the backups that the policy `[last, daily, weekly, monthly]` keeps. Each is named by its time, and they are sorted newest
     /// first.
     fn kept<'a>(counts: [usize; 4], times: &[&'a str]) -> Vec<&'a str> {
         let [keep, keep_daily, keep_weekly, keep_monthly] = counts.map(NonZeroUsize::new);
-        let backups: Vec<_> = times.iter().map(|time| (*time, format!("{time}:00:00Z").parse().expect("a time"))).collect();
+        let backups: Vec<_> =
+            times.iter().map(|time| (*time, UtcDateTime::parse(&format!("{time}:00:00Z"), &Rfc3339).expect("a time"))).collect();
         let kept = RetentionArgs { keep, keep_daily, keep_weekly, keep_monthly }.select(&backups);
         times.iter().copied().filter(|time| kept.contains(time)).collect()
     }
