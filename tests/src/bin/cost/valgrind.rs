@@ -76,14 +76,17 @@ pub(crate) fn executed() -> Result<Vec<Executed>, Failure> {
 
 /// Sums the calls of some functions in callgrind's output, in which a `calls=` line follows the `cfn=` line of the called function.
 fn calls(counts: &str, functions: &[&str]) -> Result<u64, Failure> {
-    // A suffix such as `'2` marks a level of recursion.
-    let is_wanted =
-        |line: &str| line.strip_prefix("cfn=").and_then(|name| name.split('\'').next()).is_some_and(|name| functions.contains(&name));
+    let is_wanted = |line: &str| line.strip_prefix("cfn=").is_some_and(|name| functions.contains(&function_path(name)));
     let wanted = counts.lines().zip(counts.lines().skip(1)).filter(|(line, _)| is_wanted(line));
     match wanted.filter_map(|(_, next)| next.strip_prefix("calls=")?.split(' ').next()?.parse::<u64>().ok()).sum() {
         0 => Err(format!("callgrind counted no call of {functions:?}; was it renamed?").into()),
         calls => Ok(calls),
     }
+}
+
+/// Removes the generic arguments from a function's name, and a suffix such as `'2`, which marks a level of recursion.
+fn function_path(name: &str) -> &str {
+    name.find(['<', '\'']).map_or(name, |end| name[..end].trim_end_matches("::"))
 }
 
 /// Counts the bytes that `memcpy` and its relatives copy, for each kind of write. DHAT reports only a program's total, so each run adds one
