@@ -12,6 +12,8 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 PROGRAMS = Path(__file__).parent / "programs"
+# `run` copies the programs for Node.js here.
+NODE_PROGRAMS = Path(__file__).resolve().parents[3] / "target/redis-clients/node"
 TIMEOUT_SECONDS = 30
 
 Command = Sequence[str | Path | int]

@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from daemons import BINARY, CACHE, DATA, DATABASES, cluster, single_daemon
-from system import PROGRAMS, environment, eventually, request, run
+from system import NODE_PROGRAMS, PROGRAMS, environment, eventually, request, run
 from wire import connect, encode
 
 DEFAULTS = range(16)
@@ -130,13 +130,13 @@ def test_a_select_that_its_transaction_did_not_reach_has_failed(tmp_path):
         assert connection.call("EXISTS", "key").startswith("-NODB")
 
 
-@pytest.mark.parametrize(("runtime", "program"), [("php", "phpredis_select.php"), ("node", "ioredis_select.js")])
+@pytest.mark.parametrize(("runtime", "program"), [("php", PROGRAMS / "phpredis_select.php"), ("node", NODE_PROGRAMS / "ioredis_select.js")])
 def test_clients_that_ignore_a_failed_select_get_an_exception(tmp_path, runtime, program):
     with single_daemon(tmp_path) as daemon:
         daemon.client().set("user", "site A")
         daemon.client(3).set("user", "site B")
-        assert run([runtime, PROGRAMS / program, str(daemon.port), "3"]) == "site B\n"
-        assert run([runtime, PROGRAMS / program, str(daemon.port), str(MISSING)]).startswith("exception: NODB")
+        assert run([runtime, program, str(daemon.port), "3"]) == "site B\n"
+        assert run([runtime, program, str(daemon.port), str(MISSING)]).startswith("exception: NODB")
         command = [BINARY, "doctor", "--admin-url", daemon.admin, "--output", "json"]
         checks = json.loads(subprocess.run(command, capture_output=True, env=environment(), check=False).stdout)["checks"]
         assert f"map database {MISSING}" in json.dumps(checks)

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from daemons import CACHE, DATA
-from system import PROGRAMS, eventually, run
+from system import NODE_PROGRAMS, PROGRAMS, eventually, run
 from wire import encode
 
 
@@ -60,12 +60,12 @@ def test_no_increment_from_redis_benchmark_is_lost(regions, database, key):
 
 
 def test_ioredis(daemon, database, key):
-    assert run(["node", PROGRAMS / "ioredis_client.js", daemon.url(database), key]) == "passed\n"
+    assert run(["node", NODE_PROGRAMS / "ioredis_client.js", daemon.url(database), key]) == "passed\n"
 
 
 @pytest.mark.parametrize("protocol", [2, 3], ids=["resp2", "resp3"])
 def test_node_redis_and_connect_redis(daemon, database, key, protocol):
-    assert run(["node", PROGRAMS / "node_redis_client.js", daemon.url(database), key, protocol]) == "passed\n"
+    assert run(["node", NODE_PROGRAMS / "node_redis_client.js", daemon.url(database), key, protocol]) == "passed\n"
 
 
 def test_phpredis(daemon, database, key):

@@ -6,11 +6,11 @@ import sys
 import pytest
 
 from daemons import CACHE, STRONG
-from system import PROGRAMS, eventually, request, running
+from system import NODE_PROGRAMS, PROGRAMS, eventually, request, running
 
 SITES = {
     "django": [sys.executable, PROGRAMS / "django_site.py"],
-    "express": ["node", PROGRAMS / "express_site.js"],
+    "express": ["node", NODE_PROGRAMS / "express_site.js"],
     "php": ["php", "-S", "127.0.0.1:0", PROGRAMS / "php_site.php"],
 }
 

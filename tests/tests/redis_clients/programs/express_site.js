@@ -1,8 +1,8 @@
 // An Express site with its sessions in Redis at $REDIS_URL. It prints its URL.
-const { RedisStore } = require("connect-redis");
-const express = require("express");
-const session = require("express-session");
-const { createClient } = require("redis");
+import { RedisStore } from "connect-redis";
+import express from "express";
+import session from "express-session";
+import { createClient } from "redis";
 
 const client = createClient({ url: process.env.REDIS_URL, socket: { reconnectStrategy: false } }).on("error", console.error);
 const store = new RedisStore({ client });

@@ -1,7 +1,7 @@
 // Usage: node ioredis_client.js URL PREFIX
-const assert = require("node:assert/strict");
-const { once } = require("node:events");
-const Redis = require("ioredis");
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import Redis from "ioredis";
 
 async function main(url, prefix) {
   // The ready check parses INFO before the first command is sent.

@@ -1,7 +1,7 @@
 // Usage: node node_redis_client.js URL PREFIX PROTOCOL
-const assert = require("node:assert/strict");
-const { RedisStore } = require("connect-redis");
-const { createClient, WatchError } = require("redis");
+import assert from "node:assert/strict";
+import { RedisStore } from "connect-redis";
+import { createClient, WatchError } from "redis";
 
 async function main(url, prefix, protocol) {
   const client = await createClient({ url, RESP: Number(protocol), socket: { reconnectStrategy: false } }).connect();
