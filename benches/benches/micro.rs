@@ -136,6 +136,7 @@ mod replica {
 
 #[divan::bench_group(sample_size = 100)]
 mod quorum {
+    use std::assert_matches;
     use std::collections::{BTreeMap, VecDeque};
     use std::sync::Arc;
 
@@ -255,7 +256,7 @@ mod quorum {
         while let Some(output) = outputs.pop_front() {
             match output {
                 Output::Send { to, request } => outputs.extend(proposer.answer(now, grant(to, &request))),
-                Output::Done { result, .. } => assert!(matches!(result, Ok(Outcome::Written(Verdict::Applied { .. }))), "{result:?}"),
+                Output::Done { result, .. } => assert_matches!(result, Ok(Outcome::Written(Verdict::Applied { .. })), "{result:?}"),
                 _ => {}
             }
         }

@@ -327,6 +327,8 @@ fn serial_of(key: &impl PublicKeyData) -> SerialNumber {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use isochrone_ident::{NodeId, Region};
 
     use super::*;
@@ -400,7 +402,7 @@ mod tests {
             assert!(issue_node(&ca, &identity(7), &[bad.to_owned()], NOW, LEAF_VALIDITY).is_err(), "{bad:?}");
         }
         let not_ca = CertificatePem { certificate: "x".to_owned(), key: "y".to_owned() };
-        assert!(matches!(issue_node(&not_ca, &identity(7), &[], NOW, LEAF_VALIDITY), Err(IssueError::Authority(_))));
+        assert_matches!(issue_node(&not_ca, &identity(7), &[], NOW, LEAF_VALIDITY), Err(IssueError::Authority(_)));
     }
 
     #[cfg(unix)]

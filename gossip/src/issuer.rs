@@ -216,6 +216,7 @@ fn remaining_lifetime(certificate: &str, now: WallMicros, needed: Duration) -> R
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::sync::Arc;
 
     use isochrone_ident::WallClock;
@@ -256,7 +257,7 @@ mod tests {
         };
         assert_eq!(check(&[]), Ok(()));
         for host in ["shop.example", "127.0.0.1", "::1"] {
-            assert!(matches!(check(&[host.to_owned()]), Err(TlsError::Chain(_))), "{host}");
+            assert_matches!(check(&[host.to_owned()]), Err(TlsError::Chain(_)), "{host}");
         }
     }
 
@@ -265,11 +266,11 @@ mod tests {
         let ((_, seal, issuer), key) = (delegated(), RenewalKey::generate().expect("made").public_der());
         assert!(issuer.sign(&seal, &me(), &key, NOW).is_ok());
         assert!(!String::from_utf8_lossy(&issuer.sealed_key).contains("PRIVATE"));
-        assert!(matches!(issuer.sign(&new_seal(), &me(), &key, NOW), Err(SignError::WrongSeal)));
+        assert_matches!(issuer.sign(&new_seal(), &me(), &key, NOW), Err(SignError::WrongSeal));
         let longer = SealedIssuer { lifetime_seconds: issuer.lifetime_seconds + 1, ..issuer.clone() };
-        assert!(matches!(longer.sign(&seal, &me(), &key, NOW), Err(SignError::WrongSeal)));
-        assert!(matches!(issuer.sign(&seal, &me(), b"garbage", NOW), Err(SignError::PublicKey)));
+        assert_matches!(longer.sign(&seal, &me(), &key, NOW), Err(SignError::WrongSeal));
+        assert_matches!(issuer.sign(&seal, &me(), b"garbage", NOW), Err(SignError::PublicKey));
         let late = NOW.plus_millis((CA_VALIDITY - LEAF_VALIDITY / 2).as_secs() * 1000);
-        assert!(matches!(issuer.sign(&seal, &me(), &key, late), Err(SignError::EndsTooSoon)));
+        assert_matches!(issuer.sign(&seal, &me(), &key, late), Err(SignError::EndsTooSoon));
     }
 }

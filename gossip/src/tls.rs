@@ -327,6 +327,8 @@ impl ServerCertVerifier for ChainVerifier {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use isochrone_ident::{ClusterName, NodeId, Region};
 
     use super::*;
@@ -380,7 +382,7 @@ mod tests {
     #[test]
     fn a_certificate_from_an_untrusted_ca_is_not_loaded() {
         let (ours, other) = (authority(), authority());
-        assert!(matches!(load(own(&ours), other.certificate), Err(TlsError::Chain(_))));
+        assert_matches!(load(own(&ours), other.certificate), Err(TlsError::Chain(_)));
     }
 
     #[test]
@@ -388,7 +390,7 @@ mod tests {
         let ca = authority();
         let long_ago = WallMicros(NOW.0 - 800 * 86_400_000_000);
         let expired = certs::issue_node(&ca, &me(), &[], long_ago, LEAF_VALIDITY).expect("made");
-        assert!(matches!(load(expired, ca.certificate), Err(TlsError::Chain(_))));
+        assert_matches!(load(expired, ca.certificate), Err(TlsError::Chain(_)));
     }
 
     #[test]
@@ -396,14 +398,14 @@ mod tests {
         let ca = authority();
         let other = PeerIdentity { node: NodeId(2), ..me() };
         let other = certs::issue_node(&ca, &other, &[], NOW, LEAF_VALIDITY).expect("made");
-        assert!(matches!(load(other, ca.certificate), Err(TlsError::WrongIdentity { .. })));
+        assert_matches!(load(other, ca.certificate), Err(TlsError::WrongIdentity { .. }));
     }
 
     #[test]
     fn a_key_that_is_not_the_certificates_is_not_loaded() {
         let ca = authority();
         let mixed = CertificatePem { certificate: own(&ca).certificate, key: own(&ca).key };
-        assert!(matches!(load(mixed, ca.certificate), Err(TlsError::Key(_))));
+        assert_matches!(load(mixed, ca.certificate), Err(TlsError::Key(_)));
     }
 
     #[test]
@@ -412,8 +414,8 @@ mod tests {
         let good = own(&ca);
         let bad_certificate = CertificatePem { certificate: "garbage".to_owned(), key: good.key.clone() };
         let bad_key = CertificatePem { certificate: good.certificate.clone(), key: "garbage".to_owned() };
-        assert!(matches!(load(bad_certificate, ca.certificate.clone()), Err(TlsError::Pem { .. })));
-        assert!(matches!(load(bad_key, ca.certificate), Err(TlsError::Pem { .. })));
-        assert!(matches!(load(good, "garbage".to_owned()), Err(TlsError::Pem { .. })));
+        assert_matches!(load(bad_certificate, ca.certificate.clone()), Err(TlsError::Pem { .. }));
+        assert_matches!(load(bad_key, ca.certificate), Err(TlsError::Pem { .. }));
+        assert_matches!(load(good, "garbage".to_owned()), Err(TlsError::Pem { .. }));
     }
 }

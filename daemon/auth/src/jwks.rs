@@ -121,6 +121,6 @@ impl KeySet {
         let fits = |key: &&PublicKey| key.algorithm() == algorithm && id.zip(key.id.as_deref()).is_none_or(|(id, own)| id == own);
         let mut candidates = self.0.iter().filter(fits).take(CANDIDATES_MAX).peekable();
         candidates.peek().ok_or(JwtError::UnknownKey)?;
-        candidates.any(|key| key.verifies(message, signature)).then_some(()).ok_or(JwtError::Signature)
+        candidates.any(|key| key.verifies(message, signature)).ok_or(JwtError::Signature)
     }
 }

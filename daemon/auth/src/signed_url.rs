@@ -84,7 +84,7 @@ pub fn verify(keys: &[SigningKey], host: &str, target: &str, now: u64) -> Result
     if !keys.iter().any(|key| is_same(key.tag(host, signed.message).as_ref(), &presented)) {
         return Err(SignedUrlError::Signature);
     }
-    signed.expires.parse().is_ok_and(|expires: u64| now < expires).then_some(()).ok_or(SignedUrlError::Expired)
+    signed.expires.parse().is_ok_and(|expires: u64| now < expires).ok_or(SignedUrlError::Expired)
 }
 
 fn tag_of(hex: &str) -> Option<[u8; TAG_BYTES]> {

@@ -103,6 +103,8 @@ pub(crate) fn os_string(bytes: &[u8]) -> OsString {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn address(text: &str) -> Result<KeyAddress, InvalidKeyAddress> {
@@ -124,9 +126,9 @@ mod tests {
     #[test]
     fn malformed_addresses_are_rejected() {
         assert_eq!(address("data"), Err(InvalidKeyAddress::NoSlash));
-        assert!(matches!(address("Data/x"), Err(InvalidKeyAddress::Name(_))));
-        assert!(matches!(address("data/"), Err(InvalidKeyAddress::Name(_))));
-        assert!(matches!(address(&format!("data/{}", "x".repeat(1025))), Err(InvalidKeyAddress::Name(_))));
+        assert_matches!(address("Data/x"), Err(InvalidKeyAddress::Name(_)));
+        assert_matches!(address("data/"), Err(InvalidKeyAddress::Name(_)));
+        assert_matches!(address(&format!("data/{}", "x".repeat(1025))), Err(InvalidKeyAddress::Name(_)));
     }
 
     #[test]

@@ -334,6 +334,7 @@ fn with_retry_advice(failure: CommandFailure, name: &str) -> CommandFailure {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::ffi::OsStr;
 
     use clap::Parser;
@@ -351,7 +352,7 @@ mod tests {
     #[test]
     fn a_file_of_unknown_length_is_read_to_its_end() {
         let (payload, _) = file_payload(Path::new("/proc/self/status")).expect("read");
-        assert!(matches!(payload, RequestPayload::Bytes(bytes) if bytes.starts_with(b"Name:")));
+        assert_matches!(payload, RequestPayload::Bytes(bytes) if bytes.starts_with(b"Name:"));
     }
 
     #[test]
@@ -379,7 +380,7 @@ mod tests {
         for (name, value) in [("content-type", "application/json"), ("idempotency-key", "order-17"), ("isochrone-consistency", "quorum")] {
             assert_eq!(request.headers[name], value);
         }
-        assert!(matches!(request.payload, RequestPayload::Bytes(body) if body == r#"{"add":-3}"#));
+        assert_matches!(request.payload, RequestPayload::Bytes(body) if body == r#"{"add":-3}"#);
     }
 
     #[test]

@@ -127,6 +127,8 @@ fn is_last_copy(class: &ClassPlacement, slot: Slot, count: usize, node: NodeId, 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)] // a panic is how a test reports failure
 mod tests {
+    use std::assert_matches;
+
     use isochrone_ident::{ClusterName, Epoch, Incarnation, Region, StoreId};
     use isochrone_placement::Capacity;
 
@@ -148,7 +150,7 @@ mod tests {
 
     fn apply(state: &mut ClusterState, command: Command) {
         let outcome = state.apply(command);
-        assert!(matches!(outcome, Outcome::Applied { .. }), "{outcome:?}");
+        assert_matches!(outcome, Outcome::Applied { .. }, "{outcome:?}");
     }
 
     fn begin(state: &mut ClusterState, nodes: &[u128], width: u8) {
@@ -200,8 +202,8 @@ mod tests {
     fn the_last_copy_of_a_slot_is_never_given_up() {
         let state = cluster(5, 2);
         assert_eq!(verdict(&state, 5, &[2], &[5]), Ok(()));
-        assert!(matches!(verdict(&state, 5, &[2], &[4, 5]), Err(RetireBlocker::LastCopy(_))), "slots that only 4 and 5 have");
-        assert!(matches!(verdict(&state, 5, &[1, 2], &[5]), Err(RetireBlocker::LastCopy(_))), "a namespace of one replica");
+        assert_matches!(verdict(&state, 5, &[2], &[4, 5]), Err(RetireBlocker::LastCopy(_)), "slots that only 4 and 5 have");
+        assert_matches!(verdict(&state, 5, &[1, 2], &[5]), Err(RetireBlocker::LastCopy(_)), "a namespace of one replica");
     }
 
     #[test]
@@ -219,7 +221,7 @@ mod tests {
         let mut state = cluster(5, 3);
         apply(&mut state, Command::Retire { node: NodeId(5), store: StoreId(5) });
         begin(&mut state, &[1, 2, 3, 4], 3);
-        assert!(matches!(verdict(&state, 4, &[3], &[4]), Err(RetireBlocker::StrongMajority(_))), "sets of 4, 5 and another still count");
+        assert_matches!(verdict(&state, 4, &[3], &[4]), Err(RetireBlocker::StrongMajority(_)), "sets of 4, 5 and another still count");
         complete_strong(&mut state);
         assert!(state.placement.eventual.is_moving() && state.placement.eventual.epoch == Epoch(2));
         assert_eq!(verdict(&state, 4, &[3], &[4]), Ok(()), "or the move would wait for it for ever");

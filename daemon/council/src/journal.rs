@@ -270,6 +270,7 @@ fn open_entry(index: u64, row: &[u8]) -> Result<CouncilEntry, JournalError> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)] // a panic is how a test reports failure
 mod tests {
+    use std::assert_matches;
     use std::sync::Mutex;
 
     use isochrone_ident::NodeId;
@@ -355,14 +356,14 @@ mod tests {
             table.insert(2, row.as_slice()).unwrap();
         }
         write.commit().unwrap();
-        assert!(matches!(journal.check(), Err(JournalError::Corrupt { .. })));
+        assert_matches!(journal.check(), Err(JournalError::Corrupt { .. }));
     }
 
     #[test]
     fn a_gap_in_the_log_is_corrupt() {
         let journal = journal();
         journal.append([blank(0), blank(2)]).unwrap();
-        assert!(matches!(journal.check(), Err(JournalError::Corrupt { .. })));
+        assert_matches!(journal.check(), Err(JournalError::Corrupt { .. }));
     }
 
     /// A disk whose syncs fail once `broken` is set.

@@ -453,6 +453,8 @@ fn check_members(members: &BTreeMap<NodeId, Member>, table: &SlotTable) -> Resul
 #[cfg(test)]
 #[allow(clippy::unwrap_used)] // a panic is how a test reports failure
 mod tests {
+    use std::assert_matches;
+
     use isochrone_ident::{Incarnation, Region};
     use isochrone_placement::{Capacity, Class, compute};
 
@@ -494,7 +496,7 @@ mod tests {
 
     #[track_caller]
     fn applied(outcome: &Outcome) {
-        assert!(matches!(outcome, Outcome::Applied { .. }), "{outcome:?}");
+        assert_matches!(outcome, Outcome::Applied { .. }, "{outcome:?}");
     }
 
     /// Also checks that a refusal leaves the state unchanged.
@@ -532,7 +534,7 @@ mod tests {
         let moved = Member { address: "elsewhere:2".into(), incarnation: Incarnation(6), ..member(2, 2) };
         applied(&state.apply(Command::Join(moved.clone())));
         assert_eq!(state.members[&NodeId(2)], moved);
-        assert!(matches!(refused(&mut state, Command::Join(member(2, 2))), Refusal::OldIncarnation { .. }), "M1");
+        assert_matches!(refused(&mut state, Command::Join(member(2, 2))), Refusal::OldIncarnation { .. }, "M1");
     }
 
     #[test]
@@ -643,7 +645,7 @@ mod tests {
         assert_eq!(refused(&mut state, apply(String::new(), 0)), Refusal::BadWidth(0));
         assert_eq!(refused(&mut state, apply(String::new(), 8)), Refusal::BadWidth(8));
         let long = " ".repeat(FILE_BYTES_MAX + 1);
-        assert!(matches!(refused(&mut state, apply(long, 3)), Refusal::FileTooLarge { .. }));
+        assert_matches!(refused(&mut state, apply(long, 3)), Refusal::FileTooLarge { .. });
     }
 
     fn begin(state: &ClusterState, tables: Box<Tables>) -> Command {

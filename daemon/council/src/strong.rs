@@ -119,6 +119,8 @@ impl ClusterState {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)] // a panic is how a test reports failure
 mod tests {
+    use std::assert_matches;
+
     use isochrone_ident::{ClusterName, Incarnation, Region};
     use isochrone_placement::{Capacity, Phase};
     use isochrone_quorum::{Configuration, TableHash};
@@ -161,7 +163,7 @@ mod tests {
             let tables = Box::new(first_tables([&founder], 3));
             let text = String::new();
             let found = Command::Found { council: CouncilId(7), cluster: name, member: founder, text, width: 3, tables };
-            assert!(matches!(state.apply(found), Outcome::Applied { .. }));
+            assert_matches!(state.apply(found), Outcome::Applied { .. });
             let mut world = Self { state, slots: BTreeMap::new(), stores: BTreeMap::from([(NodeId(1), StoreId(1))]) };
             for slot in sampled() {
                 let mut first = Configuration::first(slot, TableHash(0), world.members([NodeId(1)]));
@@ -371,7 +373,7 @@ mod tests {
         let mut world = placed(&[1, 2, 3]);
         assert!(world.is_applied(Command::Remove(NodeId(3))));
         let outcome = world.state.apply(Command::Remove(NodeId(2)));
-        assert!(matches!(outcome, Outcome::Refused(Refusal::StrongMajority { node: NodeId(2), .. })), "{outcome:?}");
+        assert_matches!(outcome, Outcome::Refused(Refusal::StrongMajority { node: NodeId(2), .. }), "{outcome:?}");
         world.begin(&[1, 2], 3);
         assert!(!world.is_applied(Command::Remove(NodeId(2))), "1 and 2 are still to take over from 3");
         world.complete(Slot::all());

@@ -102,12 +102,14 @@ fn parameter(text: &str) -> Result<Vec<u8>, ApiProblem> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use proptest::prelude::*;
 
     #[test]
     fn what_is_not_encoded_is_borrowed() {
-        assert!(matches!(decode(b"a/b"), Some(Cow::Borrowed(b"a/b"))));
+        assert_matches!(decode(b"a/b"), Some(Cow::Borrowed(b"a/b")));
         assert_eq!(decode(b"a%2Fb%00%ff").as_deref(), Some(b"a/b\0\xff".as_slice()));
     }
 

@@ -358,6 +358,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Watched<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::limits::EdgeLimits;
     use tokio::time::advance;
@@ -429,14 +431,14 @@ mod tests {
         let activity = Activity::begin();
         let _working = activity.work();
         advance(Duration::from_secs(86_400)).await;
-        assert!(matches!(activity.verdict(&limits, true), Verdict::Until(_)));
+        assert_matches!(activity.verdict(&limits, true), Verdict::Until(_));
         activity.block();
         advance(Duration::from_secs(74)).await;
         activity.block();
-        assert!(matches!(activity.verdict(&limits, true), Verdict::Until(_)));
+        assert_matches!(activity.verdict(&limits, true), Verdict::Until(_));
         advance(Duration::from_secs(1)).await;
         assert_eq!(activity.verdict(&limits, true), Verdict::Idle);
         activity.sent();
-        assert!(matches!(activity.verdict(&limits, true), Verdict::Until(_)));
+        assert_matches!(activity.verdict(&limits, true), Verdict::Until(_));
     }
 }

@@ -59,7 +59,7 @@ pub async fn handle(proxy: &Proxy, head: &Parts, body: &[u8], is_operator: bool)
 async fn perform(proxy: &Proxy, head: &Parts, body: &[u8], is_operator: bool, is_fastly: bool) -> Result<Response<Value>, ApiError> {
     let closed = || (StatusCode::SERVICE_UNAVAILABLE, PURGES_CLOSED.to_owned());
     // Before the key is checked, because a daemon that has not joined knows no keys.
-    proxy.accepts_purges().then_some(()).ok_or_else(closed)?;
+    proxy.accepts_purges().ok_or_else(closed)?;
     let table = proxy.table();
     let rights = if is_operator { Some(table.all_rights()) } else { table.rights_of_key(&head.headers) };
     let rights = rights.ok_or_else(|| (StatusCode::UNAUTHORIZED, "no origin has this purge key".to_owned()))?;

@@ -461,6 +461,8 @@ impl Causes {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -548,7 +550,7 @@ mod tests {
         assert!(Session::decode(&at(500), tag(), NOW, 500).is_ok());
         assert_eq!(Session::decode(&at(501), tag(), NOW, 500), Err(BadToken::FromTheFuture { ahead_ms: 501 }));
         let forged = Session { floor: Hlc(u64::MAX), ..Session::default() }.encode(tag());
-        assert!(matches!(Session::decode(&forged, tag(), NOW, 500), Err(BadToken::FromTheFuture { .. })));
+        assert_matches!(Session::decode(&forged, tag(), NOW, 500), Err(BadToken::FromTheFuture { .. }));
     }
 
     #[test]

@@ -230,6 +230,7 @@ pub fn map_in_parallel<T: Sync, R: Send>(items: &[T], map: impl Fn(&T) -> R + Sy
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::path::Path;
 
     use super::*;
@@ -251,7 +252,7 @@ mod tests {
         (0..200).for_each(|number| drop(write(directory.path(), &number.to_string(), &format!("{number}.test"))));
         std::fs::write(directory.path().join("7.crt"), "<html>").expect("written");
         let (store, errors) = load(directory.path(), None);
-        assert!(matches!(&errors[..], [error] if error.to_string().contains("7.crt")), "{errors:?}");
+        assert_matches!(&errors[..], [error] if error.to_string().contains("7.crt"), "{errors:?}");
         assert_eq!((0..200).filter(|number| store.find(&format!("{number}.TEST")).is_none()).collect::<Vec<_>>(), [7]);
         assert!(store.reload_if_changed().is_none() && store.problems().len() == 1);
         let untouched = store.find("8.test").expect("loaded");

@@ -113,6 +113,8 @@ impl ClockVerdict {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -161,7 +163,7 @@ mod tests {
     fn a_clock_that_is_an_hour_off_is_identified() {
         let hour = 3_600_000;
         assert_eq!(ClockVerdict::of(vec![-hour, -hour + 3, 2 - hour]), ClockVerdict::Ahead { ms: 3_599_998 });
-        assert!(matches!(ClockVerdict::of(vec![hour, hour]), ClockVerdict::Behind { .. }));
+        assert_matches!(ClockVerdict::of(vec![hour, hour]), ClockVerdict::Behind { .. });
         assert_eq!(ClockVerdict::of(vec![0, 3, hour]), ClockVerdict::Agrees);
         assert_eq!(ClockVerdict::of(vec![hour]), ClockVerdict::Disputed { ms: 3_600_000 });
         assert_eq!(ClockVerdict::of(vec![]), ClockVerdict::Unmeasured);

@@ -1,5 +1,6 @@
 //! Calls, channels and their limits, on real loopback sockets.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use crate::support::*;
@@ -75,7 +76,7 @@ async fn m8_a_call_ends_at_its_deadline_with_an_unknown_outcome() {
 async fn m8_the_receiver_drops_an_expired_request() {
     let (a, b) = pair().await;
     let outcome = a.mesh.call(b.id(), Call::new(ECHO, Bytes::new(), Duration::ZERO)).await;
-    assert!(matches!(outcome, Err(CallError::Deadline { .. } | CallError::Late(_))), "{outcome:?}");
+    assert_matches!(outcome, Err(CallError::Deadline { .. } | CallError::Late(_)), "{outcome:?}");
     assert_eq!(b.service.count(ECHO), 0);
 }
 
@@ -84,14 +85,14 @@ async fn a_body_that_is_too_long_is_refused_before_anything_is_sent() {
     let (a, b) = pair().await;
     let body = Bytes::from(vec![0; (17 << 20) + 1]);
     let outcome = a.mesh.call(b.id(), Call::new(ECHO, body, SECOND)).await;
-    assert!(matches!(&outcome, Err(error @ CallError::TooLarge { .. }) if error.is_unsent()), "{outcome:?}");
+    assert_matches!(&outcome, Err(error @ CallError::TooLarge { .. }) if error.is_unsent(), "{outcome:?}");
 }
 
 #[tokio::test]
 async fn an_oversized_response_becomes_a_refusal() {
     let (a, b) = pair().await;
     let outcome = a.mesh.call(b.id(), Call::new(FILL, Bytes::from_static(&[2, 0, 0, 0]), SECOND * 5)).await;
-    assert!(matches!(outcome, Err(CallError::Refused(_))), "{outcome:?}");
+    assert_matches!(outcome, Err(CallError::Refused(_)), "{outcome:?}");
 }
 
 #[tokio::test]
@@ -149,7 +150,7 @@ async fn a_dead_peer_is_noticed_within_three_seconds() {
     runtime.shutdown_background();
     until_async("the dead peer is noticed", SECOND * 3, || !a.mesh.is_connected(b.id())).await;
     let outcome = a.echo(b.id(), b"x").await;
-    assert!(matches!(&outcome, Err(error) if error.is_unsent()), "{outcome:?}");
+    assert_matches!(&outcome, Err(error) if error.is_unsent(), "{outcome:?}");
 }
 
 #[tokio::test]
@@ -158,7 +159,7 @@ async fn a_peer_that_leaves_is_gone_at_once() {
     b.mesh.leave().await;
     until_async("it is gone", SECOND, || !a.mesh.is_connected(b.id())).await;
     assert_eq!(b.echo(a.id(), b"x").await, Err(CallError::Left));
-    assert!(matches!(a.echo(b.id(), b"x").await, Err(CallError::NoSuchPeer(_))));
+    assert_matches!(a.echo(b.id(), b"x").await, Err(CallError::NoSuchPeer(_)));
 }
 
 #[tokio::test]
@@ -169,7 +170,7 @@ async fn an_address_can_be_called_before_membership_knows_it() {
     let (who, answer) = b.mesh.call_addr(&a.address(), call()).await.expect("answers");
     assert_eq!((who, answer), (a.mesh.me().identity.clone(), Bytes::from_static(b"hi")));
     let nobody = b.mesh.call_addr("127.0.0.1:9", call()).await;
-    assert!(matches!(&nobody, Err(error) if error.is_unsent()), "{nobody:?}");
+    assert_matches!(&nobody, Err(error) if error.is_unsent(), "{nobody:?}");
     assert!(b.mesh.call_addr("no.such.host.invalid:1", call()).await.is_err());
 }
 
@@ -200,7 +201,7 @@ async fn a_channel_frame_that_is_too_long_is_not_sent() {
     let (a, b) = pair().await;
     let mut channel = a.mesh.open(b.id(), ECHO, Traffic::Foreground).await.expect("opens");
     let outcome = channel.send(Bytes::from(vec![0; 18 << 20])).await;
-    assert!(matches!(outcome, Err(ChannelError::Frame(FrameError::TooLong { .. }))));
+    assert_matches!(outcome, Err(ChannelError::Frame(FrameError::TooLong { .. })));
     channel.send(Bytes::from_static(b"still good")).await.expect("sent");
     assert_eq!(channel.recv().await, Ok(Some(Bytes::from_static(b"still good"))));
 }

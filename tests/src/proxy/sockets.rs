@@ -1,5 +1,6 @@
 //! The socket form: processes of the real binary, with the origin and the clients on the loopback interface.
 
+use std::assert_matches;
 use std::cell::RefCell;
 use std::fs;
 use std::net::SocketAddr;
@@ -147,7 +148,7 @@ impl Deployment for Processes {
     async fn post(&self, daemon: usize, path: String, body: String) {
         let address = self.daemons.borrow()[daemon].http;
         let attempt = try_request(address, "POST", &path, &[("content-type", "application/json".to_owned())], body.as_bytes(), SOON);
-        assert!(matches!(attempt, Attempt::Answered(response) if response.status == 200), "POST {path}");
+        assert_matches!(attempt, Attempt::Answered(response) if response.status == 200, "POST {path}");
     }
 
     async fn why(&self, daemon: usize, url: String) -> String {

@@ -1,5 +1,6 @@
 //! `apply` on real daemons with proxies: when it returns, and what it reports.
 
+use std::assert_matches;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -65,7 +66,7 @@ fn apply_returns_when_all_reachable_proxies_have_the_change_and_names_the_others
     assert!(third.wait_end().success());
     let (status, applied) = apply(&first, &sites(0, "", 410));
     assert_eq!((status, proxy_status(&second)), (200, 410), "{applied}");
-    assert!(matches!(warnings(&applied)[..], [line] if line.contains("in ap-south: it is unreachable")), "{applied}");
+    assert_matches!(warnings(&applied)[..], [line] if line.contains("in ap-south: it is unreachable"), "{applied}");
 
     let (status, applied) = apply(&first, &sites(1024, "", 404));
     assert_eq!(status, 200, "every release that may be a member reads so many sites: {applied}");

@@ -1,5 +1,6 @@
 //! Bootstrapping a cluster: its first token, and a second cluster with the same name.
 
+use std::assert_matches;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
@@ -38,7 +39,7 @@ fn m14_a_daemon_without_seeds_that_has_lost_its_disk_bootstraps_no_second_cluste
         fs::remove_dir_all(first.dir.path().join("data")).expect("removed");
         first.start_again();
         until("it ends", || {
-            assert!(matches!(first.put("/v1/kv/strong/k", b"v"), 0 | 404 | 503), "{}", first.log());
+            assert_matches!(first.put("/v1/kv/strong/k", b"v"), 0 | 404 | 503, "{}", first.log());
             first.log().contains("fatal error; shutting down")
         });
         assert!(!first.wait_end().success() && first.log().contains("isochrone members remove"), "{}", first.log());

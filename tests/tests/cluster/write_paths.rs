@@ -1,5 +1,6 @@
 //! The path that strong writes take (Q12), as reported in the `Isochrone-Path` response header.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -118,7 +119,7 @@ fn longest_pause(seed: u64, mutation: Option<Mutation>) -> Duration {
         let dial = async move |node: Node, _| {
             let address = format!("{}:{}", turmoil::lookup(name), node.mesh().local_addr().expect("bound").port());
             let result = node.mesh().call_addr(&address, Call::new(ServiceId(99), Bytes::new(), Duration::from_secs(2))).await;
-            assert!(matches!(result, Err(CallError::Refused(_))), "there is no such service, but a connection: {result:?}");
+            assert_matches!(result, Err(CallError::Refused(_)), "there is no such service, but a connection: {result:?}");
         };
         let client = async |daemon: usize, seconds| {
             let (end, mut longest) = (tokio::time::Instant::now() + Duration::from_secs(seconds), Duration::ZERO);

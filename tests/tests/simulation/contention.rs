@@ -1,5 +1,6 @@
 //! Clients in all regions contend for the same strong keys. Times are virtual, so they measure the protocol and not the machine.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -142,10 +143,10 @@ fn l3_a_wait_ends_on_time_and_the_lock_of_a_lost_daemon_is_free_after_its_ttl() 
         pause(5_000).await;
         assert_eq!(take(1, 0).await.0, 200);
         let refused = take(2, 2_000).await;
-        assert!(matches!(refused, (409, 2_000..2_020)), "{refused:?}");
+        assert_matches!(refused, (409, 2_000..2_020), "{refused:?}");
         s.cut(1, true);
         pause(6_000).await;
         let granted = take(0, 20_000).await;
-        assert!(matches!(granted, (200, 2_000..4_500)), "{granted:?}");
+        assert_matches!(granted, (200, 2_000..4_500), "{granted:?}");
     });
 }

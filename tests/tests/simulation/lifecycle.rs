@@ -1,5 +1,6 @@
 //! Daemons that leave, machines that are replaced, and certificates that the cluster renews.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use isochrone_edge::{DepartureOrder, DepartureProgress, LifecycleOperator, Operator, OperatorRefusal, RenewalOrder};
@@ -55,7 +56,7 @@ fn m11_the_only_voter_leaves_across_a_crash_and_the_council_survives() {
         let status = s.at(1, async |node, _| node.status()).await;
         assert_eq!((status.council.role.as_str(), status.members.len()), ("leader", 1));
         assert_eq!([s.value(1, "strong/k").await, s.value(1, "data/k").await], ["v"; 2]);
-        assert!(matches!(order(&s, 1, DepartureOrder::Begin).await, Err(OperatorRefusal::Conflict(_))), "the last member stays");
+        assert_matches!(order(&s, 1, DepartureOrder::Begin).await, Err(OperatorRefusal::Conflict(_)), "the last member stays");
     });
 }
 

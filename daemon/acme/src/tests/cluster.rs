@@ -166,7 +166,7 @@ impl Cluster for DaemonLink {
     ) -> BoxFuture<'a, Result<u64, StoreError>> {
         self.call(move |state| {
             fence.map_or(Ok(()), |lease| state.check_lease(lease))?;
-            (state.keys.get(key).map(|found| found.revision) == expected).then_some(()).ok_or(StoreError::Conflict)?;
+            (state.keys.get(key).map(|found| found.revision) == expected).ok_or(StoreError::Conflict)?;
             state.revision += 1;
             state.keys.insert(key.to_owned(), Versioned { bytes, revision: state.revision });
             Ok(state.revision)
@@ -175,7 +175,7 @@ impl Cluster for DaemonLink {
 
     fn lock<'a>(&'a self, name: &'a str, ttl: Duration) -> BoxFuture<'a, Result<Lease, StoreError>> {
         self.call(move |state| {
-            state.locks.get(name).is_none_or(|(_, end)| *end <= Instant::now()).then_some(()).ok_or(StoreError::Conflict)?;
+            state.locks.get(name).is_none_or(|(_, end)| *end <= Instant::now()).ok_or(StoreError::Conflict)?;
             state.revision += 1;
             state.locks.insert(name.to_owned(), (state.revision, Instant::now() + ttl));
             Ok(Lease { name: name.to_owned(), token: state.revision, secret: "".into() })

@@ -47,7 +47,7 @@ pub(crate) async fn purge(args: &PurgeArgs, format: OutputFormat) -> Result<(), 
     })?;
     show(format, &last_line, receipt_text)?;
     let detail = "regions that missed it may keep serving the purged responses until they reach this daemon";
-    is_settled.then_some(()).ok_or_else(|| {
+    is_settled.ok_or_else(|| {
         CommandFailure::new(ExitReason::Partly, "no majority has the purge on disk", detail)
             .advise("Send the purge to a daemon in another region too.")
     })

@@ -38,9 +38,7 @@ pub(crate) async fn warm(args: &WarmArgs, format: OutputFormat) -> Result<(), Co
     bar.finish_and_clear();
     let pages = urls.len();
     show(format, &json!({ "pages": pages, "cached": cached }), |_| format!("{cached} of {pages} pages are cached in every region\n"))?;
-    (cached == pages)
-        .then_some(())
-        .ok_or_else(|| CommandFailure::new(ExitReason::Partly, "not all pages are cached", "see the reasons above"))
+    (cached == pages).ok_or_else(|| CommandFailure::new(ExitReason::Partly, "not all pages are cached", "see the reasons above"))
 }
 
 /// Prefetches one URL. Returns the reason if it is not cached in every region afterwards.

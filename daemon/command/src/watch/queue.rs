@@ -208,6 +208,7 @@ impl Drop for WatchReceiver {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::time::Duration;
 
     use bytes::Bytes;
@@ -235,8 +236,8 @@ mod tests {
         let (sender, mut receiver) = queue(2);
         let outcomes: Vec<QueueOutcome> = ["1", "2", "3", "4"].iter().map(|cursor| sender.tell(&event(1, cursor), true)).collect();
         assert_eq!(outcomes, [QueueOutcome::Queued, QueueOutcome::Queued, QueueOutcome::Overflowed, QueueOutcome::Queued]);
-        assert!(matches!(receive(&mut receiver).await, WatchNotification::Gap { cursor, .. } if &*cursor == "3"));
-        assert!(matches!(receive(&mut receiver).await, WatchNotification::Event { event, is_resumable: true } if &**event.cursor() == "4"));
+        assert_matches!(receive(&mut receiver).await, WatchNotification::Gap { cursor, .. } if &*cursor == "3");
+        assert_matches!(receive(&mut receiver).await, WatchNotification::Event { event, is_resumable: true } if &**event.cursor() == "4");
     }
 
     #[tokio::test(start_paused = true)]
@@ -255,8 +256,8 @@ mod tests {
             sender.beat(Some(cursor.into()));
         }
         sender.end("it\nstops".into());
-        assert!(matches!(receive(&mut receiver).await, WatchNotification::Beat(Some(cursor)) if &*cursor == "2"));
-        assert!(matches!(receive(&mut receiver).await, WatchNotification::End(reason) if &*reason == "it\nstops"));
+        assert_matches!(receive(&mut receiver).await, WatchNotification::Beat(Some(cursor)) if &*cursor == "2");
+        assert_matches!(receive(&mut receiver).await, WatchNotification::End(reason) if &*reason == "it\nstops");
         assert!(receiver.next().await.is_none());
         assert_eq!(sender.tell(&event(1, "3"), true), QueueOutcome::Gone);
     }

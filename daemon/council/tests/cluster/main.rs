@@ -5,6 +5,7 @@ mod epochs;
 mod harness;
 mod recovery;
 
+use std::assert_matches;
 use std::time::Duration;
 
 use harness::{Cluster, TIMEOUT, file, member};
@@ -502,7 +503,7 @@ async fn a_journal_of_another_cluster_does_not_start() {
     }
     cluster.stop(1).await;
     let error = cluster.start_as(member(1, "us"), "other").await.err().unwrap();
-    assert!(matches!(error, StartError::OtherCluster { .. }), "{error}");
+    assert_matches!(error, StartError::OtherCluster { .. }, "{error}");
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Recovery after the permanent loss of a majority.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -97,24 +98,24 @@ async fn the_longest_log_of_the_survivors_is_the_one_to_recover_from() {
     let (older, newest) = (plan_recovery(&cluster, 2, &LOST).unwrap(), plan_recovery(&cluster, 1, &LOST).unwrap());
     assert!((older.last_term, older.last_index) < (newest.last_term, newest.last_index));
     let error = follow_recovery(&cluster, 1, &older).unwrap_err();
-    assert!(matches!(error, RecoverError::Newer { .. }), "{error}");
+    assert_matches!(error, RecoverError::Newer { .. }, "{error}");
     follow_recovery(&cluster, 2, &newest).unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_council_is_not_replaced_without_need_and_nobody_is_given_up_by_mistake() {
     let cluster = cluster_without_quorum(34).await;
-    assert!(matches!(plan_recovery(&cluster, 1, &[4, 5]).unwrap_err(), RecoverError::NotNeeded { left: 3, voters: 5 }));
-    assert!(matches!(plan_recovery(&cluster, 1, &[1, 4, 5]).unwrap_err(), RecoverError::NotLost(NodeId(1))));
-    assert!(matches!(plan_recovery(&cluster, 1, &[3, 4, 9]).unwrap_err(), RecoverError::Refused(Refusal::UnknownMember(NodeId(9)))));
+    assert_matches!(plan_recovery(&cluster, 1, &[4, 5]).unwrap_err(), RecoverError::NotNeeded { left: 3, voters: 5 });
+    assert_matches!(plan_recovery(&cluster, 1, &[1, 4, 5]).unwrap_err(), RecoverError::NotLost(NodeId(1)));
+    assert_matches!(plan_recovery(&cluster, 1, &[3, 4, 9]).unwrap_err(), RecoverError::Refused(Refusal::UnknownMember(NodeId(9))));
     let stranger = Recovery::look(cluster.disk(1).open(), unfounded(), NodeId(9), &BTreeSet::new(), 7);
-    assert!(matches!(stranger.unwrap_err(), RecoverError::NotAMember(NodeId(9))));
+    assert_matches!(stranger.unwrap_err(), RecoverError::NotAMember(NodeId(9)));
     let recovery = plan_recovery(&cluster, 1, &LOST).unwrap();
-    assert!(matches!(follow_recovery(&cluster, 3, &recovery).unwrap_err(), RecoverError::GivenUp));
+    assert_matches!(follow_recovery(&cluster, 3, &recovery).unwrap_err(), RecoverError::GivenUp);
     let mut damaged = recovery.file().unwrap();
     *damaged.last_mut().unwrap() ^= 1;
     let refused = follow(cluster.disk(2).open(), unfounded(), NodeId(2), &damaged);
-    assert!(matches!(refused.unwrap_err(), RecoverError::BadFile));
+    assert_matches!(refused.unwrap_err(), RecoverError::BadFile);
 }
 
 #[tokio::test(start_paused = true)]
@@ -139,7 +140,7 @@ async fn strong_sets_that_lost_their_majority_go_on_while_the_council_lives() {
     let leader = cluster.leader_but(&[4, 5]).await;
     cluster.node(leader).propose(Command::Remove(NodeId(4)), TIMEOUT).await.unwrap();
     let refused = cluster.node(leader).propose(Command::Remove(NodeId(5)), TIMEOUT).await;
-    assert!(matches!(refused, Err(ProposeError::Refused(Refusal::StrongMajority { .. }))), "{refused:?}");
+    assert_matches!(refused, Err(ProposeError::Refused(Refusal::StrongMajority { .. })), "{refused:?}");
     cluster.node(leader).give_up([NodeId(4), NodeId(5)].into(), TIMEOUT).await.unwrap();
     cluster.settle_strong(leader).await;
     cluster.settle(leader).await;

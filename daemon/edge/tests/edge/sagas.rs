@@ -1,5 +1,6 @@
 //! Sagas over HTTP (T5): starting and reading them, and validation before any step runs.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use isochrone_edge::{Auth, EdgeLimits, HttpCall, LOCKS, Refusal, Right, SAGAS, SagaAct, SagaId, SagaState, StepResult, StepState};
@@ -60,7 +61,7 @@ async fn a_saga_is_accepted_and_reported_without_its_values() {
     let SagaAct::Call(HttpCall { url, headers, body, .. }) = &held.steps[3].step.act else { panic!("{held:?}") };
     assert_eq!((url.as_ref(), body.as_ref()), ("https://pay.example/charge?token=secret", &b"secret"[..]));
     assert_eq!(headers[..], [("x-key".into(), "secret".into())]);
-    assert!(matches!(&held.steps[4].step.act, SagaAct::Unlock { step: 0, .. }));
+    assert_matches!(&held.steps[4].step.act, SagaAct::Unlock { step: 0, .. });
 }
 
 #[tokio::test]

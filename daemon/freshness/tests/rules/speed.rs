@@ -1,5 +1,7 @@
 //! Every hit runs this code, so it must not allocate.
 
+use std::assert_matches;
+
 use isochrone_freshness::{Choice, Delivery, choose, deliver};
 
 use crate::messages::{at, get_with};
@@ -17,7 +19,7 @@ fn a_hit_allocates_nothing() {
             choice = choose(&asked, &candidates, at(1), &exchange.options);
             delivery = deliver(&asked, object.stored.status, &object.fields, Some(10));
         });
-        assert!(matches!((choice, delivery), (Choice::Reuse { .. }, Delivery::Part(_))));
+        assert_matches!((choice, delivery), (Choice::Reuse { .. }, Delivery::Part(_)));
         assert_eq!(allocated.count_total, 0, "{vary}");
     }
 }

@@ -89,9 +89,7 @@ impl BackupContext<'_> {
             PeerRequest::Scan(ref slot_scan) => return Ok(encode(&scan::scan(self, slot_scan).await?)),
             PeerRequest::Look(cut, ref ns, ref place) => return Ok(encode(&scan::lookup(self, cut, ns, place)?)),
             PeerRequest::History(ref other) => return Ok(encode(&self.update_history(|own| own.merge(other.clone())).await?)),
-            PeerRequest::Pause { cut, longest } => {
-                self.strong.pause_for(cut, longest.min(PAUSE_MAX)).then_some(()).ok_or(BackupError::NoCut)?
-            }
+            PeerRequest::Pause { cut, longest } => self.strong.pause_for(cut, longest.min(PAUSE_MAX)).ok_or(BackupError::NoCut)?,
             PeerRequest::Keep(cut) => drop(self.state.images.renew(cut)?),
             PeerRequest::Release(cut) => {
                 self.strong.resume(cut);

@@ -96,7 +96,7 @@ pub(super) async fn scan(cx: &BackupContext<'_>, asked: &SlotScan) -> Result<Sca
 }
 
 fn check_replica(cx: &BackupContext<'_>, ns: &Namespace, slot: Slot) -> Result<(), BackupError> {
-    cx.view.load().is_full(cx.me.node, ns, slot).then_some(()).ok_or(BackupError::Moving)
+    cx.view.load().is_full(cx.me.node, ns, slot).ok_or(BackupError::Moving)
 }
 
 fn scan_image(

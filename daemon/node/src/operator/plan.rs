@@ -202,6 +202,8 @@ fn plan_value(moves: &Plan, candidates: &[Candidate], state: &ClusterState) -> V
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use isochrone_placement::{Amount, Class, SlotTable, compute};
 
     use super::*;
@@ -237,11 +239,11 @@ mod tests {
         inputs.candidates = vec![candidate(1), candidate(3)];
         inputs = "add=ap".parse::<PlannedChange>().expect("a change").applied_to(inputs).expect("can be made");
         assert_eq!(inputs.candidates[2].node, NodeId(2), "an id that no member has");
-        assert!(matches!(PlannedChange::Remove(NodeId(9)).applied_to(inputs.clone()), Err(OperatorRefusal::NotFound(_))));
+        assert_matches!(PlannedChange::Remove(NodeId(9)).applied_to(inputs.clone()), Err(OperatorRefusal::NotFound(_)));
         for node in [2, 3] {
             inputs = PlannedChange::Remove(NodeId(node)).applied_to(inputs).expect("can be made");
         }
-        assert!(matches!(PlannedChange::Remove(NodeId(1)).applied_to(inputs), Err(OperatorRefusal::Conflict(_))));
+        assert_matches!(PlannedChange::Remove(NodeId(1)).applied_to(inputs), Err(OperatorRefusal::Conflict(_)));
     }
 
     #[test]

@@ -140,6 +140,8 @@ where
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use futures_util::stream;
     use http_body_util::{BodyExt, StreamBody};
     use tokio::time::sleep;
@@ -166,7 +168,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_long_pause_ends_a_body() {
         let mut body = parts(&[50, 61]);
-        assert!(matches!(body.frame().await, Some(Ok(_))));
+        assert_matches!(body.frame().await, Some(Ok(_)));
         assert!(!body.is_end_stream());
         assert_eq!(body.frame().await.expect("an error").expect_err("an error"), BodyError::Silent);
         assert!(body.is_end_stream() && body.frame().await.is_none());
@@ -179,17 +181,17 @@ mod tests {
         response.begin();
         assert!(tokio::time::timeout(IDLE_TIMEOUT * 10, body.frame()).await.is_err());
         drop(response);
-        assert!(matches!(tokio::time::timeout(IDLE_TIMEOUT * 2, body.frame()).await, Ok(Some(Err(BodyError::Silent)))));
+        assert_matches!(tokio::time::timeout(IDLE_TIMEOUT * 2, body.frame()).await, Ok(Some(Err(BodyError::Silent))));
     }
 
     #[tokio::test(start_paused = true)]
     async fn time_in_which_the_body_is_not_polled_does_not_count() {
         let mut body = parts(&[1, 30, 30]);
-        assert!(matches!(body.frame().await, Some(Ok(_))));
+        assert_matches!(body.frame().await, Some(Ok(_)));
         sleep(Duration::from_secs(3600)).await;
-        assert!(matches!(body.frame().await, Some(Ok(_))));
+        assert_matches!(body.frame().await, Some(Ok(_)));
         sleep(Duration::from_secs(3600)).await;
-        assert!(matches!(body.frame().await, Some(Ok(_))));
+        assert_matches!(body.frame().await, Some(Ok(_)));
     }
 
     #[tokio::test(start_paused = true)]

@@ -426,7 +426,7 @@ impl<R: Registers> TransactionAttempt<'_, R> {
         let id = fresh_request(self.of.registers);
         let id = RequestId { until: id.until.min(self.by.until), ..id };
         let change = Change { id, expect: Expect::Absent, fence: None, act: Act::Record(record) };
-        self.write_record(change).await?.then_some(()).ok_or(AttemptError::Retry)
+        self.write_record(change).await?.ok_or(AttemptError::Retry)
     }
 
     /// Writes the record. Returns false if the compare-and-set failed.

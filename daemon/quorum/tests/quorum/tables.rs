@@ -1,5 +1,6 @@
 //! A slot in which a namespace has a table of its own (Q21).
 
+use std::assert_matches;
 use std::cell::Cell;
 use std::sync::Arc;
 
@@ -136,7 +137,7 @@ fn q21_a_request_concerns_only_its_own_table() {
     for (number, expected) in [(1, Why::NotMember), (ME, Why::Table)] {
         let read = Request { scope: tables.default_table().scope(), tag: Tag::default(), ask: ask.clone() };
         let response = Replica::new(number).respond(&tables, read).told;
-        assert!(matches!(response, AcceptorResponse::Refused(nack) if nack.why == expected), "{response:?}");
+        assert_matches!(response, AcceptorResponse::Refused(nack) if nack.why == expected, "{response:?}");
     }
 }
 
@@ -155,5 +156,5 @@ fn q21_a_slot_promise_grants_no_key_of_another_table() {
     assert!(proposer.is_warm(slot, &key("default")) && !proposer.is_warm(slot, &key("own")));
     let rewrite = Proposal::rewrite(RequestId { nonce: 1, print: 0, until: now });
     let first = proposer.submit(now, OperationId(1), slot, key("own"), rewrite).remove(0);
-    assert!(matches!(first, Output::Send { request: Request { ask: AcceptorRequest::Prepare { .. }, .. }, .. }), "{first:?}");
+    assert_matches!(first, Output::Send { request: Request { ask: AcceptorRequest::Prepare { .. }, .. }, .. }, "{first:?}");
 }

@@ -5,6 +5,7 @@ mod sandbox;
 #[path = "../support/mod.rs"]
 mod support;
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -169,7 +170,7 @@ fn the_replies_of_a_batch_are_limited_and_a_write_whose_reply_does_not_fit_is_un
         assert!(database.call(line).contains("at most 2500 bytes"), "{line}");
     }
     let replies = database.run(&["get text", "get text", "getdel text", "strlen text"].map(words));
-    assert!(matches!(replies[..], [Reply::Bulk(_), Reply::Bulk(_), Reply::Error(_), Reply::Integer(1000)]));
+    assert_matches!(replies[..], [Reply::Bulk(_), Reply::Bulk(_), Reply::Error(_), Reply::Integer(1000)]);
 }
 
 #[test]

@@ -10,6 +10,7 @@ mod streams;
 #[path = "../support/mod.rs"]
 mod support;
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
@@ -126,7 +127,7 @@ fn a_sorted_set_of_thousands_has_the_same_ranks_and_ranges() {
             assert!(pair.compare(&[words(&command)]));
         }
     }
-    assert!(matches!(pair.database.run(&[words("zcard z")])[..], [Reply::Integer(2000..)]));
+    assert_matches!(pair.database.run(&[words("zcard z")])[..], [Reply::Integer(2000..)]);
     pair.compare_contents(b"z");
 }
 

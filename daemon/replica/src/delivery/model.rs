@@ -1,6 +1,7 @@
 //! A model of delivery. Peers disconnect, lapse, catch up, are removed, are refilled and gain slots, and the daemon restarts. Every peer
 //! must always have what counts as delivered, and no stream may start before the log does.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 
 use isochrone_ident::{Epoch, NodeId};
@@ -155,7 +156,7 @@ proptest! {
 #[test]
 fn e7_basing_stability_on_the_trim_position_is_caught() {
     let steps = [Step::Write(5), Step::Stream(0, 5), Step::Lapse(0, 0), Step::Lapse(1, 2)];
-    assert!(matches!(run(&steps, Delivery::delivered), Ok(true)));
+    assert_matches!(run(&steps, Delivery::delivered), Ok(true));
     let steps = [&steps[..3], &[Step::Write(1), Step::Lapse(1, 2)]].concat();
-    assert!(matches!(run(&steps, |delivery, head| { delivery.trim(head) }), Ok(false)));
+    assert_matches!(run(&steps, |delivery, head| { delivery.trim(head) }), Ok(false));
 }

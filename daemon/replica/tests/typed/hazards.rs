@@ -1,6 +1,8 @@
 //! Ways in which plain `crdts` loses data or diverges (E1, E2, E6). Each is first demonstrated on `crdts`, then shown not to occur here. If
 //! a test of `crdts` fails after an upgrade, that hazard has been fixed upstream.
 
+use std::assert_matches;
+
 use crdts::orswot::Op;
 use crdts::{CmRDT, CvRDT, Dot, MVReg, Map, Orswot, PNCounter};
 use isochrone_replica::{Applied, FieldView};
@@ -83,7 +85,7 @@ fn e2_out_of_order_is_a_gap_and_a_pulled_state_closes_it() {
         let deltas: Vec<_> = (1..).zip(&changes).map(|(ms, change)| writer.accept(ms, change)).collect();
         assert_eq!(replica.apply(&deltas[2]), Applied::Gap);
         assert_eq!(replica.state, None, "nothing was applied");
-        assert!(matches!(replica.apply(&deltas[0]), Applied::Changed(_)));
+        assert_matches!(replica.apply(&deltas[0]), Applied::Changed(_));
         assert_eq!(replica.apply(&deltas[2]), Applied::Gap);
         replica.pull(&writer);
         assert_eq!(replica.state, writer.state);

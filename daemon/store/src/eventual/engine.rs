@@ -281,6 +281,7 @@ fn create(database: &Database, mark: LogMark) -> Result<(), redb::Error> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::ops::Bound::Unbounded;
     use std::os::unix::fs::FileExt;
 
@@ -303,7 +304,7 @@ mod tests {
         write.commit().expect("commits");
         drop(engine);
         let refused = EventualEngine::open(medium, &options()).map(drop);
-        assert!(matches!(refused, Err(OpenError::UnknownFormat { found: 99, supported: FORMAT, .. })), "{refused:?}");
+        assert_matches!(refused, Err(OpenError::UnknownFormat { found: 99, supported: FORMAT, .. }), "{refused:?}");
     }
 
     #[test]
@@ -369,6 +370,6 @@ mod tests {
         file.write_all_at(&[0; 6 * 4096], log_at + 3 * 4096).expect("writes");
         let (engine, mut wal) = EventualEngine::open(Medium::File(path), &options()).expect("opens");
         let refused = engine.replay(&mut wal, 0).map(drop);
-        assert!(matches!(&refused, Err(OpenError::Corrupt { detail, .. }) if detail.contains("frame 2")), "{refused:?}");
+        assert_matches!(&refused, Err(OpenError::Corrupt { detail, .. }) if detail.contains("frame 2"), "{refused:?}");
     }
 }

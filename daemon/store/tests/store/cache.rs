@@ -1,5 +1,6 @@
 //! E11: what a full cache keeps.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -197,7 +198,7 @@ fn e11_keys_without_a_deadline_can_be_pinned_until_they_fill_the_cache() {
         }
         assert!((200..230).contains(&pinned) && !has(&store, "given a deadline"), "{pinned}");
         assert!(put_in_memory(&store, "more", value(1)).is_err());
-        assert!(matches!(store.commit(relaxed("more", value(1))).await, Err(WriteError::Full(_))));
+        assert_matches!(store.commit(relaxed("more", value(1))).await, Err(WriteError::Full(_)));
         cache(&store, "with a deadline", expiring(1, 100)).await;
         cache(&store, "pinned-0", Record::tombstone(version(2))).await;
         store.close().await;

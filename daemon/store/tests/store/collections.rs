@@ -1,5 +1,6 @@
 //! Large durable collections, which are read and written by element (R15).
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -305,8 +306,8 @@ fn e6_a_damaged_page_fails_the_reads_that_need_it_and_all_edits_until_a_peer_sen
         let store = world.open_with(options(&world));
         assert!(roots(&store).await != intact, "the comparison finds it missing");
         let damaged = snapshot(&store).expect("its head is intact");
-        assert!(matches!(damaged.get(SORTED, b"member 000333"), Err(ReadError::Corrupt { .. })));
-        assert!(matches!(damaged.get(SORTED, b"member 000334"), Ok(Some(_))));
+        assert_matches!(damaged.get(SORTED, b"member 000333"), Err(ReadError::Corrupt { .. }));
+        assert_matches!(damaged.get(SORTED, b"member 000334"), Ok(Some(_)));
         let edited = store.commit(edit_stored(&store, &[score(334, 1)], LATER).0).await.expect("commits");
         assert!(edited.outcomes[0].gap, "the edit has replaced the collection");
         store.commit(merging(set.clone())).await.expect("commits");
@@ -375,7 +376,7 @@ fn c7_a_full_store_accepts_a_removal_a_deadline_and_a_delete_of_a_collection_but
         let commit = |edits: &[Option<Edit>], turn: u64| store.commit(edit_stored(&store, edits, turn * LATER).0);
         for count in [1, 1000] {
             let additions = Vec::from_iter((0..count).map(|number| score(5000 + number, 1)));
-            assert!(matches!(commit(&additions, 1).await, Err(WriteError::Full(_))));
+            assert_matches!(commit(&additions, 1).await, Err(WriteError::Full(_)));
         }
         commit(&[Some(Edit::Remove("member 000008".into()))], 2).await.expect("it has a reserve");
         commit(&[Some(Edit::Expire(Some(WallMicros(1 << 50))))], 3).await.expect("it has a reserve");

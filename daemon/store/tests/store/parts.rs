@@ -1,5 +1,6 @@
 //! Large durable records, which are stored by element.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -196,7 +197,7 @@ fn e6_a_damaged_element_makes_its_record_corrupt_until_a_peer_sends_it_again() {
         store.close().await;
         assert!(world.disk.corrupt(b"value 333") > 0);
         let store = world.open_with(options(&world));
-        assert!(matches!(store.get(slot_of(b"k"), &ns("data"), Kind::Value, b"k"), Err(ReadError::Corrupt { .. })));
+        assert_matches!(store.get(slot_of(b"k"), &ns("data"), Kind::Value, b"k"), Err(ReadError::Corrupt { .. }));
         assert!(roots(&store).await != intact, "the comparison finds it missing");
         store.commit(set).await.expect("commits");
         assert!(roots(&store).await == intact);
@@ -214,7 +215,7 @@ fn c7_a_full_store_accepts_a_deadline_and_a_delete_of_a_split_record_but_no_new_
         merge(hash_of(500)).await.expect("commits");
         let mut fillers = 0..;
         while store.commit(put(&format!("filler {:?}", fillers.next()), 1, vec![0; 10])).await.is_ok() {}
-        assert!(matches!(merge(hset(read(&store, "data", "k"), 501, 600)).await, Err(WriteError::Full(_))));
+        assert_matches!(merge(hset(read(&store, "data", "k"), 501, 600)).await, Err(WriteError::Full(_)));
         merge(edited(read(&store, "data", "k"), Edit::Expire(Some(WallMicros(1 << 60))), 1, 601)).await.expect("it has a reserve");
         let before = store.stats().bytes;
         store.commit(delete("k", 602)).await.expect("commits");

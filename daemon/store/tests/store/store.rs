@@ -1,5 +1,6 @@
 //! Tests of the eventual store's public API.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -287,7 +288,7 @@ fn e11_the_oldest_evictable_records_are_evicted_and_durable_ones_never() {
         assert!(read(&store, "data", "durable").is_some());
         assert!(store.stats().evicted > 400 && store.stats().evictable_keys > 40);
         let huge = WriteSet::of(vec![placed("cache", "huge", live(1, vec![0; 70 << 10]))]);
-        assert!(matches!(store.commit(huge).await, Err(WriteError::Full(_))));
+        assert_matches!(store.commit(huge).await, Err(WriteError::Full(_)));
     });
 }
 
@@ -305,7 +306,7 @@ fn e11_a_durable_write_beyond_the_budget_is_rejected_and_deletes_free_space() {
         }
         assert!((50..=64).contains(&stored), "{stored}");
         let refused = store.commit(put("more", 1, vec![1; 1000])).await;
-        assert!(matches!(&refused, Err(error @ WriteError::Full(_)) if error.is_unapplied()));
+        assert_matches!(&refused, Err(error @ WriteError::Full(_)) if error.is_unapplied());
         assert_eq!(read(&store, "data", "more"), None);
         assert!(read(&store, "data", "k0").is_some(), "reads go on");
         store.commit(put("k0", 2, vec![2; 900])).await.expect("a smaller value in place of a larger one fits");
@@ -330,12 +331,12 @@ fn a_full_disk_rejects_writes_and_serves_reads_until_space_is_freed() {
                 Err(error) => break error,
             }
         };
-        assert!(matches!(refused, WriteError::Full(_)), "{refused:?}");
+        assert_matches!(refused, WriteError::Full(_), "{refused:?}");
         for number in 0..stored {
             assert!(read(&store, "data", &format!("k{number}")).is_some(), "k{number} of {stored} is read while the disk is full");
         }
         assert_eq!(read(&store, "data", &format!("k{stored}")), None, "nothing of the refused write was applied");
-        assert!(matches!(store.commit(put("again", 1, vec![1; 100_000])).await, Err(WriteError::Full(_))));
+        assert_matches!(store.commit(put("again", 1, vec![1; 100_000])).await, Err(WriteError::Full(_)));
         world.disk.set_capacity(None);
         store.commit(put("again", 1, vec![1; 4000])).await.expect("there is room again");
         assert_eq!(store.stats().keys, stored + 2);
@@ -351,7 +352,7 @@ fn a_set_too_large_for_the_wal_is_checkpointed_directly_or_not_at_all() {
         let huge = || put("huge", 1, vec![7; 40 << 20]);
         store.commit(put("small", 1, "v")).await.expect("commits");
         world.disk.set_capacity(Some(world.disk.used_bytes() + (8 << 20)));
-        assert!(matches!(store.commit(huge()).await, Err(WriteError::Full(_))));
+        assert_matches!(store.commit(huge()).await, Err(WriteError::Full(_)));
         assert_eq!((read(&store, "data", "huge"), read(&store, "data", "small")), (None, Some(live(1, "v"))));
         world.disk.set_capacity(None);
         store.commit(huge()).await.expect("there is room again");
@@ -416,7 +417,7 @@ fn on_a_full_disk_a_write_is_acknowledged_before_its_sync_only_if_it_has_space()
         store.commit(put("k", 1, "v")).await.expect("commits");
         world.disk.set_capacity(Some(world.disk.used_bytes()));
         let relaxed = |key, bytes| WriteSet { durability: Durability::Relaxed, ..put(key, 1, vec![1; bytes]) };
-        assert!(matches!(store.commit(relaxed("large", 1 << 20)).await, Err(WriteError::Full(_))));
+        assert_matches!(store.commit(relaxed("large", 1 << 20)).await, Err(WriteError::Full(_)));
         store.commit(relaxed("small", 100)).await.expect("the reserve covers it");
         tokio::time::sleep(Duration::from_secs(1)).await;
         world.disk.crash(1);
@@ -459,7 +460,7 @@ fn a_disk_that_fails_after_it_was_full_is_fatal() {
             for hlc in 2..50 {
                 result = store.commit(delete("k", hlc)).await.map(drop);
             }
-            assert!(matches!(result, Err(WriteError::Failed(_))), "after {operations} operations: {result:?}");
+            assert_matches!(result, Err(WriteError::Failed(_)), "after {operations} operations: {result:?}");
             assert!(!world.fatal.lock().expect("not poisoned").is_empty(), "on_fatal is called");
         }
     });
@@ -478,7 +479,7 @@ fn once_the_reserve_is_used_up_all_writes_are_rejected_for_full_retry() {
             assert!(hlc < 10_000, "the log never fills");
         }
         world.disk.set_capacity(None);
-        assert!(matches!(store.commit(put("l", 1, "v")).await, Err(WriteError::Full(_))));
+        assert_matches!(store.commit(put("l", 1, "v")).await, Err(WriteError::Full(_)));
         tokio::time::sleep(Duration::from_millis(250)).await;
         store.commit(put("l", 1, "v")).await.expect("tried again");
     });
@@ -496,7 +497,7 @@ fn e5_a_sequence_number_is_not_reused_after_a_full_disk() {
         let logged = |text: &str, durability| WriteSet { log: true, durability, ..put(text, 1, "v") };
         let first = store.commit(logged("a", Durability::Relaxed)).await.expect("commits").outcomes[0].logged;
         world.disk.set_capacity(Some(world.disk.used_bytes()));
-        assert!(matches!(store.commit(put("k", 1, vec![1; 1_000_000])).await, Err(WriteError::Full(_))));
+        assert_matches!(store.commit(put("k", 1, vec![1; 1_000_000])).await, Err(WriteError::Full(_)));
         world.disk.set_capacity(None);
         tokio::time::sleep(Duration::from_millis(50)).await;
         let second = store.commit(logged("b", Durability::AtOnce)).await.expect("tried again").outcomes[0].logged;
@@ -512,9 +513,9 @@ fn a_failed_sync_acknowledges_nothing_and_is_fatal() {
         store.commit(put("k", 1, "v")).await.expect("commits");
         world.disk.fail_syncs(1);
         let refused = store.commit(put("l", 1, "v")).await;
-        assert!(matches!(&refused, Err(error @ WriteError::Failed(_)) if !error.is_unapplied()), "{refused:?}");
+        assert_matches!(&refused, Err(error @ WriteError::Failed(_)) if !error.is_unapplied(), "{refused:?}");
         assert_eq!(world.fatal.lock().expect("not poisoned").len(), 1);
-        assert!(matches!(store.commit(put("m", 1, "v")).await, Err(WriteError::Failed(_))), "and stays so");
+        assert_matches!(store.commit(put("m", 1, "v")).await, Err(WriteError::Failed(_)), "and stays so");
         assert_eq!(world.fatal.lock().expect("not poisoned").len(), 1, "on_fatal is called once");
         assert_eq!(read(&store, "data", "l"), None, "what was not acknowledged is not shown");
     });
@@ -588,7 +589,7 @@ fn data_survives_a_restart_with_a_real_file_and_thread() {
         let store = Store::open(Medium::File(path.clone()), options.clone()).expect("opens");
         store.commit(put("k", 1, "v")).await.expect("commits");
         let second = Store::open(Medium::File(path.clone()), options.clone());
-        assert!(matches!(second.err(), Some(OpenError::InUse { .. })));
+        assert_matches!(second.err(), Some(OpenError::InUse { .. }));
         let before = store.stats();
         store.close().await;
         let store = Store::open(Medium::File(path), options).expect("opens again");
@@ -608,7 +609,7 @@ fn a_file_that_is_not_a_store_is_rejected_with_its_path() {
         let mut options = World::default().options();
         options.driver = Driver::Thread;
         let Err(error) = Store::open(Medium::File(path), options) else { panic!("an invalid file was opened") };
-        assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
+        assert_matches!(error, OpenError::Corrupt { .. }, "{error}");
         assert!(error.to_string().contains("store.redb"));
     });
 }
@@ -620,7 +621,7 @@ fn a_store_of_an_earlier_format_is_refused_with_both_formats() {
         let path = folder.path().join("store.redb");
         drop(redb::Database::create(&path).expect("creates"));
         let Err(error) = Store::open(Medium::File(path), World::default().options()) else { panic!("an earlier format was opened") };
-        assert!(matches!(error, OpenError::UnknownFormat { found: 1, supported: 2, .. }), "{error}");
+        assert_matches!(error, OpenError::UnknownFormat { found: 1, supported: 2, .. }, "{error}");
     });
 }
 

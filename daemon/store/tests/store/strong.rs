@@ -1,5 +1,6 @@
 //! Tests of the strong store without power loss.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use crate::strong_support::{ME, World, ballot, keys, live, name, promise, run, slot, slot_of, slot_state, tombstone};
@@ -115,7 +116,7 @@ fn q15_the_store_of_another_member_is_refused() {
         world.open().close().await;
         for other in [Member { node: NodeId(9), ..ME }, Member { store: StoreId(9), ..ME }] {
             let refused = StrongStore::open(Medium::Simulated(world.disk.clone()), other, world.options());
-            assert!(matches!(refused.map(drop), Err(OpenError::Foreign { .. })));
+            assert_matches!(refused.map(drop), Err(OpenError::Foreign { .. }));
         }
         world.open();
     });

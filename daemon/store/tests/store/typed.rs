@@ -1,5 +1,6 @@
 //! Tests of counters, sets, maps and registers: writes and deltas apply in order, and a rejected change rejects its whole set.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use crate::support::{World, key, live, ns, placed, put, run, slot_of, version, write};
@@ -126,7 +127,7 @@ fn a_record_of_the_wrong_kind_is_not_applied() {
         assert_eq!(held(&store, "data", Kind::Counter, "k"), None);
         let wrong = write("data", Kind::Set, "k", change(Change::Count { add: 1, claim: None }, 1));
         let refused = store.commit(WriteSet::of(vec![wrong])).await;
-        assert!(matches!(refused, Err(WriteError::Refused(ChangeRefused::WrongKind { .. }))), "{refused:?}");
+        assert_matches!(refused, Err(WriteError::Refused(ChangeRefused::WrongKind { .. })), "{refused:?}");
     });
 }
 
@@ -142,7 +143,7 @@ fn a_refused_change_refuses_its_whole_set() {
             ..WriteSet::of(vec![placed("data", "other", live(4, "v")), count("hits", 1, 5), add_member("full", "d", 6)])
         };
         let refused = store.commit(set).await;
-        assert!(matches!(&refused, Err(error @ WriteError::Refused(ChangeRefused::TooManyMembers { max: 3 })) if error.is_unapplied()));
+        assert_matches!(&refused, Err(error @ WriteError::Refused(ChangeRefused::TooManyMembers { max: 3 })) if error.is_unapplied());
         assert_eq!((held(&store, "data", Kind::Value, "other"), counted(&store, "hits")), (None, None));
         assert_eq!((store.answer(&request("r")), members(&store, "full").len()), (Ok(None), 3));
         assert_eq!(store.stats().last_sequence, Sequence(3));
@@ -247,7 +248,7 @@ fn e3_a_full_disk_loses_no_relaxed_write_so_no_dot_is_issued_twice() {
         store.commit(add(10, 2, Durability::Relaxed)).await.expect("commits");
         let seen_by_a_peer = held(&store, "cache", Kind::Counter, "k").expect("held");
         world.disk.set_capacity(Some(world.disk.used_bytes()));
-        assert!(matches!(store.commit(put("huge", 1, vec![1; 1_000_000])).await, Err(WriteError::Full(_))));
+        assert_matches!(store.commit(put("huge", 1, vec![1; 1_000_000])).await, Err(WriteError::Full(_)));
         assert_eq!(view(held(&store, "cache", Kind::Counter, "k")), Some(View::Counter(11)), "it waits for room");
         world.disk.set_capacity(None);
         store.commit(add(100, 3, Durability::AtOnce)).await.expect("commits");

@@ -1,5 +1,6 @@
 //! The listener's limits and timeouts, as a client sees them.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -65,7 +66,7 @@ async fn a_client_that_stops_reading_gets_a_stream_reset() {
         Ok::<(), h3::error::StreamError>(())
     };
     let end = timeout(TIMEOUT, rest).await.expect("an end");
-    assert!(matches!(end, Err(h3::error::StreamError::RemoteTerminate { .. })), "half a value does not pass for a whole one: {end:?}");
+    assert_matches!(end, Err(h3::error::StreamError::RemoteTerminate { .. }), "half a value does not pass for a whole one: {end:?}");
 }
 
 #[tokio::test]
@@ -90,7 +91,7 @@ async fn a_connection_over_the_limit_is_refused_until_another_closes() {
     let server = Server::with(EdgeLimits { connections: 2, ..EdgeLimits::default() });
     let held = [Client::connect(&server).await, Client::connect(&server).await];
     let third = endpoint(&server).connect(server.address(), "localhost").unwrap().await;
-    assert!(matches!(third, Err(quinn::ConnectionError::ConnectionClosed(_))), "{third:?}");
+    assert_matches!(third, Err(quinn::ConnectionError::ConnectionClosed(_)), "{third:?}");
     for client in &held {
         client.quic.close(0u32.into(), b"");
     }

@@ -1,5 +1,6 @@
 //! `verify` and `bench` against a key-value server that has one planted fault, or none.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
@@ -129,7 +130,7 @@ async fn a_correct_server_passes_and_only_expiring_keys_under_the_prefix_are_tou
         let (code, report, store) = run_against(fault, command).await;
         assert_eq!((code, store.values.len()), (Some(0), 0), "{report}");
         for request in &store.requests {
-            assert!(matches!(request.split('/').nth(4), Some("isochrone-verify" | "isochrone-bench")), "{request}");
+            assert_matches!(request.split('/').nth(4), Some("isochrone-verify" | "isochrone-bench"), "{request}");
             assert_eq!(request.starts_with('P'), request.contains("?ttl="), "{request}");
         }
         if let Some(writes) = report["results"][0]["answered"].as_u64() {

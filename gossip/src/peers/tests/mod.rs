@@ -5,6 +5,7 @@ mod local_health;
 mod scenarios;
 mod table;
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -265,7 +266,7 @@ impl Net {
         let (now, wall) = (self.now, self.wall(to));
         if let Err(error) = self.at(to).datagram(now, wall, from, &bytes) {
             // The pool rejects datagrams that were in flight during an identity change. Any other error is a bug.
-            assert!(matches!(error, MalformedDatagram::Pool(_)), "{from} -> {to}: {error}");
+            assert_matches!(error, MalformedDatagram::Pool(_), "{from} -> {to}: {error}");
         }
         self.drain(to);
     }

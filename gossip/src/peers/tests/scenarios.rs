@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 
 const THREE_BY_TWO: [(&str, u128); 3] = [("us-east", 2), ("eu-west", 2), ("asia", 2)];
@@ -266,7 +268,7 @@ fn e4_a_clock_an_hour_ahead_is_known_to_its_own_node_and_to_the_others() {
     let mut net = Net::of(14, &THREE_BY_TWO);
     net.nodes.get_mut(&NodeId(2)).expect("it runs").skew_ms = 3_600_000;
     net.run(s(5));
-    assert!(matches!(net.table(2).clock, crate::health::ClockVerdict::Ahead { ms } if ms.abs_diff(3_600_000) < 5));
+    assert_matches!(net.table(2).clock, crate::health::ClockVerdict::Ahead { ms } if ms.abs_diff(3_600_000) < 5);
     assert_eq!(net.table(1).clock, crate::health::ClockVerdict::Agrees);
     let offset = net.table(1).get(NodeId(2)).and_then(|peer| peer.clock_offset_ms).expect("measured");
     assert!(offset.abs_diff(3_600_000) < 5, "{offset}");

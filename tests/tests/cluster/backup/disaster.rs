@@ -1,5 +1,6 @@
 //! Write, back up under load, lose all three regions, restore, compare.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
 use std::time::Duration;
 
@@ -118,5 +119,5 @@ fn b1_to_b4_a_bank_that_was_backed_up_under_load_survives_the_loss_of_all_region
         b"0",
         Duration::from_secs(10),
     );
-    assert!(matches!(fenced, Attempt::Answered(response) if response.status.is_success()));
+    assert_matches!(fenced, Attempt::Answered(response) if response.status.is_success());
 }

@@ -2,6 +2,7 @@
 
 mod commands;
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -53,7 +54,7 @@ fn a_member_hands_over_its_data_before_removal_and_an_unreachable_sole_replica_i
             taken
         });
         // 404 means that an earlier attempt succeeded after it had timed out.
-        assert!(matches!(remove(&daemons[0], 4, "").0, 204 | 404));
+        assert_matches!(remove(&daemons[0], 4, "").0, 204 | 404);
         is_removed.store(true, Ordering::Release);
         writer.join().expect("no panic")
     });
@@ -72,7 +73,7 @@ fn a_member_hands_over_its_data_before_removal_and_an_unreachable_sole_replica_i
         refused.0 == 409
     });
     assert!(refused.1.contains("has the only replica of namespace `near`"), "{refused:?}");
-    assert!(matches!(remove(&daemons[0], 3, "?lost=true").0, 204 | 404));
+    assert_matches!(remove(&daemons[0], 3, "?lost=true").0, 204 | 404);
     until("the others go on without it", || daemons[..2].iter().all(|daemon| daemon.holders() == 2));
 }
 

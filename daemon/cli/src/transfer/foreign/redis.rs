@@ -204,6 +204,8 @@ fn body(kind: Kind, current: Value) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::super::TransferOutcome;
     use super::*;
 
@@ -226,16 +228,16 @@ mod tests {
         assert_eq!(&scores.value[..], b"*4\r\n$1\r\nb\r\n$4\r\n-inf\r\n$1\r\n\xff\r\n$3\r\n1.5\r\n");
         assert_eq!((scores.kind, scores.content_type.as_deref()), (Kind::Value, Some("application/vnd.isochrone.zset")));
         assert_eq!(&imported("set", list(&[b"a"])).expect("a set").value[..], b"*1\r\n$1\r\na\r\n");
-        assert!(matches!(imported("hash", list(&[])).expect_err("deleted meanwhile").1, TransferOutcome::Skipped { .. }));
+        assert_matches!(imported("hash", list(&[])).expect_err("deleted meanwhile").1, TransferOutcome::Skipped { .. });
     }
 
     #[test]
     fn expired_keys_are_skipped_and_unsupported_types_fail() {
         let left = |name, current, ttl| converted(b"k", name, false, current, Value::Int(ttl)).expect_err("not imported").1;
-        assert!(matches!(left("string", Value::BulkString(vec![1]), -2), TransferOutcome::Skipped { .. }));
-        assert!(matches!(left("string", Value::Nil, -1), TransferOutcome::Skipped { .. }));
-        assert!(matches!(left("list", Value::Int(1), -1), TransferOutcome::Failed(_)));
-        assert!(matches!(left("hash", list(&[b"a", b"\xff"]), -1), TransferOutcome::Failed(_)));
+        assert_matches!(left("string", Value::BulkString(vec![1]), -2), TransferOutcome::Skipped { .. });
+        assert_matches!(left("string", Value::Nil, -1), TransferOutcome::Skipped { .. });
+        assert_matches!(left("list", Value::Int(1), -1), TransferOutcome::Failed(_));
+        assert_matches!(left("hash", list(&[b"a", b"\xff"]), -1), TransferOutcome::Failed(_));
     }
 
     #[test]

@@ -160,6 +160,8 @@ impl<B: RequestBody> BatchLines<B> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::budget::BodyBudget;
     use crate::problem::Kind;
@@ -202,7 +204,7 @@ mod tests {
         let frames = stream::iter([Ok::<_, Infallible>(Frame::data(Bytes::from("a\nhalf")))]).chain(stream::pending());
         let mut lines = BatchLines::new(StreamBody::new(frames), &limits(100), memory(1000));
         assert_eq!(lines.next(0).await, Some(BatchLine::Text(Bytes::from("a"))));
-        assert!(matches!(lines.next(0).await, Some(BatchLine::ReadFailed(problem)) if problem.kind == Kind::TooSlow));
+        assert_matches!(lines.next(0).await, Some(BatchLine::ReadFailed(problem)) if problem.kind == Kind::TooSlow);
         assert_eq!(lines.next(0).await, None);
     }
 

@@ -1,5 +1,7 @@
 //! Request lines and headers.
 
+use std::assert_matches;
+
 use http::Request;
 
 use super::*;
@@ -41,13 +43,13 @@ fn a_request_has_one_unambiguous_framing() {
         "Host: y",
         " folded",
     ] {
-        assert!(matches!(post(headers), Err(InvalidRequest::Malformed(_))), "{headers:?}");
+        assert_matches!(post(headers), Err(InvalidRequest::Malformed(_)), "{headers:?}");
     }
     for codings in ["chunked\r\nTransfer-Encoding: chunked", "gzip, chunked"] {
         assert_eq!(post(&format!("Transfer-Encoding: {codings}")), Err(InvalidRequest::UnknownCoding), "{codings:?}");
     }
     assert_eq!(post("Transfer-Encoding: chunked, identity"), Err(InvalidRequest::NotChunked));
-    assert!(matches!(framing(b"POST /a HTTP/1.0\r\nTransfer-Encoding: chunked\r\n\r\n"), Err(InvalidRequest::Malformed(_))));
+    assert_matches!(framing(b"POST /a HTTP/1.0\r\nTransfer-Encoding: chunked\r\n\r\n"), Err(InvalidRequest::Malformed(_)));
     assert_eq!(framing(b"GET /a HTTP/1.1\r\n\r\n"), Err(InvalidRequest::HOST_COUNT));
     assert_eq!(framing(b"GET /a#b HTTP/1.1\r\nHost: x\r\n\r\n"), Err(InvalidRequest::Fragment));
     assert_eq!(framing(b"CONNECT a:80 HTTP/1.1\r\nHost: a:80\r\n\r\n"), Err(InvalidRequest::Connect));

@@ -1,5 +1,6 @@
 //! Tests of the marker file, the moves and the export. The tests with real processes cover a whole start-over.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -43,7 +44,7 @@ fn the_file_reads_back_and_one_that_is_not_ours_is_refused() {
     assert_eq!((&read, read.start_over().expect("sound")), (&marker, start_over()));
     for bad in ["", "{}", "null", &serde_json::to_string(&marker).expect("text").replace("removed-", "../removed-")] {
         fs::write(dir.path().join(MARKER), bad).expect("written");
-        assert!(matches!(Marker::read(dir.path()), Err(MarkerError::Malformed)), "{bad}");
+        assert_matches!(Marker::read(dir.path()), Err(MarkerError::Malformed), "{bad}");
     }
 }
 

@@ -109,6 +109,7 @@ fn chain(error: &dyn std::error::Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::sync::{Arc, Mutex};
     use std::time::Duration;
 
@@ -164,7 +165,7 @@ mod tests {
     async fn the_key_is_quoted_if_configured() {
         let (host, received) = server("HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n").await;
         let quoted = SagaOptions { http_key_quoted: true, ..calling(&host) };
-        assert!(matches!(HttpCaller::default().call(&to(&host), "saga-7-0-do", &quoted).await, StepOutcome::Done(_)));
+        assert_matches!(HttpCaller::default().call(&to(&host), "saga-7-0-do", &quoted).await, StepOutcome::Done(_));
         let received = received.lock().expect("no panic").to_ascii_lowercase();
         assert!(received.contains("idempotency-key: \"saga-7-0-do\"\r\n"), "{received}");
     }
@@ -173,21 +174,21 @@ mod tests {
     async fn transient_errors_are_retried_and_others_reject_the_step() {
         for passing in ["503 Busy", "429 Wait", "408 Late", "409 Conflict\r\nretry-after: 1"] {
             let response = format!("HTTP/1.1 {passing}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n").leak();
-            assert!(matches!(outcome(response).await, StepOutcome::Unknown(_)), "{passing}");
+            assert_matches!(outcome(response).await, StepOutcome::Unknown(_), "{passing}");
         }
         for refused in ["402 Pay", "409 Conflict", "302 Found\r\nlocation: http://127.0.0.1:1/"] {
             let response = format!("HTTP/1.1 {refused}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n").leak();
-            assert!(matches!(outcome(response).await, StepOutcome::Refused(_)), "{refused}");
+            assert_matches!(outcome(response).await, StepOutcome::Refused(_), "{refused}");
         }
-        assert!(matches!(outcome("").await, StepOutcome::Unknown(_)), "a connection that closes without a response");
+        assert_matches!(outcome("").await, StepOutcome::Unknown(_), "a connection that closes without a response");
     }
 
     #[tokio::test]
     async fn an_unlisted_host_is_not_called_and_a_refused_connection_is_retried() {
         let (host, received) = server("").await;
-        assert!(matches!(HttpCaller::default().call(&to(&host), "k", &SagaOptions::default()).await, StepOutcome::Refused(_)));
+        assert_matches!(HttpCaller::default().call(&to(&host), "k", &SagaOptions::default()).await, StepOutcome::Refused(_));
         assert!(received.lock().expect("no panic").is_empty());
         let nobody = "127.0.0.1:1".to_owned();
-        assert!(matches!(HttpCaller::default().call(&to(&nobody), "k", &calling(&nobody)).await, StepOutcome::Later(_)));
+        assert_matches!(HttpCaller::default().call(&to(&nobody), "k", &calling(&nobody)).await, StepOutcome::Later(_));
     }
 }

@@ -220,6 +220,8 @@ pub(super) fn outline(template: &[u8], piece_bytes: usize) -> Result<Vec<u8>, Es
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -248,7 +250,7 @@ mod tests {
     fn invalid_and_unsupported_markup_is_an_error() {
         let long = format!("<esi:include src=\"/{}\"/>", "a".repeat(TAG_BYTES_MAX));
         for template in ["<esi:include/>", "<esi:include src=/x/>", "<esi:include src=\"/x", "<esi:remove>a", &long] {
-            assert!(matches!(render(template, 1000), Err(EsiCause::Syntax(_))), "{template}");
+            assert_matches!(render(template, 1000), Err(EsiCause::Syntax(_)), "{template}");
         }
         assert_eq!(render("<esi:choose>", 1000), Err(EsiCause::Unsupported));
     }

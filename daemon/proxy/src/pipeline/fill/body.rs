@@ -380,6 +380,8 @@ impl Drop for FillReader {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::cache::CacheOptions;
 
@@ -411,7 +413,7 @@ mod tests {
         body.stop_keeping();
         fill(body, bytes.clone(), 50_000).await;
         assert!(quick.await.expect("no panic") == Ok(bytes) && began.elapsed() <= LAG_WAIT + Duration::from_millis(5));
-        assert!(matches!(read_all(paused).await, Err(BodyError::Visitor(_))), "a truncated body was reported as complete");
+        assert_matches!(read_all(paused).await, Err(BodyError::Visitor(_)), "a truncated body was reported as complete");
     }
 
     #[tokio::test(start_paused = true)]

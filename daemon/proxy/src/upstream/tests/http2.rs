@@ -1,5 +1,6 @@
 //! Upstreams that speak HTTP/2.
 
+use std::assert_matches;
 use std::future::Future;
 use std::time::Duration;
 
@@ -156,8 +157,8 @@ async fn a_post_is_retried_only_if_the_upstream_refused_the_stream() {
     });
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
     let count = |path: &str| seen.all().iter().filter(|line| line.contains(path)).count();
-    assert!(matches!(send(&pool, post("/refused", "x")).await.unwrap_err().error, UpstreamError::Unreachable(_)));
-    assert!(matches!(send(&pool, post("/failed", "x")).await.unwrap_err().error, UpstreamError::Broken(_)));
+    assert_matches!(send(&pool, post("/refused", "x")).await.unwrap_err().error, UpstreamError::Unreachable(_));
+    assert_matches!(send(&pool, post("/failed", "x")).await.unwrap_err().error, UpstreamError::Broken(_));
     assert_eq!((count("/refused"), count("/failed")), (3, 1));
 }
 
@@ -185,7 +186,7 @@ async fn a_request_is_not_retried_after_an_invalid_response() {
     for request in [post("/", "x"), get("/")] {
         let before = seen.count();
         let failure = send(&pool, request).await.unwrap_err();
-        assert!(matches!(failure.error, UpstreamError::Garbage(_)), "{failure:?}");
+        assert_matches!(failure.error, UpstreamError::Garbage(_), "{failure:?}");
         assert_eq!(seen.count(), before + 1);
     }
 }
@@ -326,7 +327,7 @@ async fn stalled_uploads_and_ntlm_requests_do_not_affect_the_shared_connection()
     fetch_text(&pool, get("/")).await;
     assert_eq!(connections(&seen), 3);
     for result in futures_util::future::join_all((0..5).map(|_| send(&pool, super::uploads::stalled_upload()))).await {
-        assert!(matches!(result.unwrap_err().error, UpstreamError::Broken(_)));
+        assert_matches!(result.unwrap_err().error, UpstreamError::Broken(_));
     }
     assert!(pool.health()[0].is_up);
 }

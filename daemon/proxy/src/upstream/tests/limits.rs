@@ -1,5 +1,6 @@
 //! Timeouts and limits on connections and queues. Each error names the limit that was reached.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -64,7 +65,7 @@ async fn connections_are_bounded_where_the_settings_say_so() {
     let replies = futures_util::future::join_all((0..12).map(|_| send(&pool, get("/")))).await;
     let refused: Vec<_> = replies.iter().filter_map(|reply| reply.as_ref().err()).collect();
     assert_eq!((refused.len(), began.elapsed().as_secs(), origin.peak_connections()), (3, 3, 3));
-    assert!(matches!(&refused[0].error, UpstreamError::Full(text) if text.contains("max_pending = 6")), "{refused:?}");
+    assert_matches!(&refused[0].error, UpstreamError::Full(text) if text.contains("max_pending = 6"), "{refused:?}");
     assert!(pool.health()[0].is_up, "a bound of ours is no fault of the upstream");
 
     sleep(Duration::from_secs(3)).await;
@@ -81,7 +82,7 @@ async fn a_timeout_waiting_for_a_connection_names_the_setting() {
     let unread = send(&pool, get("/")).await.unwrap();
     let began = Instant::now();
     let failure = send(&pool, get("/")).await.unwrap_err();
-    assert!(matches!(&failure.error, UpstreamError::Full(text) if text.contains("max_connections = 1")), "{failure:?}");
+    assert_matches!(&failure.error, UpstreamError::Full(text) if text.contains("max_connections = 1"), "{failure:?}");
     assert_eq!(began.elapsed().as_secs(), 60);
 
     let (_, second) = tokio::join!(

@@ -1,5 +1,6 @@
 //! HTTP/1.1 beyond a simple request and response.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use http::{Version, header};
@@ -142,9 +143,9 @@ async fn headers_may_be_large_and_invalid_responses_fail_immediately() {
     assert_eq!(response.headers()["x-large"].len(), 70 * 1024);
     let began = Instant::now();
     let endless = send(&pool, get("/endless")).await.unwrap_err();
-    assert!(matches!(endless.error, UpstreamError::Garbage(_)), "{endless:?}");
+    assert_matches!(endless.error, UpstreamError::Garbage(_), "{endless:?}");
     let other = upstreams(&net).pool(&origin_of(&["http://10.0.0.2"]));
-    assert!(matches!(send(&other, get("/")).await.unwrap_err().error, UpstreamError::Garbage(_)));
+    assert_matches!(send(&other, get("/")).await.unwrap_err().error, UpstreamError::Garbage(_));
     assert_eq!(began.elapsed(), Duration::ZERO);
 }
 

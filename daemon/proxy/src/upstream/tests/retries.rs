@@ -1,5 +1,6 @@
 //! Retries. A request that is unsafe to run twice is never resent if it may have run.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use http::Request;
@@ -43,7 +44,7 @@ async fn a_post_that_may_have_run_is_not_retried() {
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
     fetch_text(&pool, get("/1")).await;
     let failure = send(&pool, post("/2", "x")).await.unwrap_err();
-    assert!(matches!(failure.error, UpstreamError::Broken(_)), "{failure:?}");
+    assert_matches!(failure.error, UpstreamError::Broken(_), "{failure:?}");
     assert_eq!((failure.tries.len(), seen.total()), (1, 2));
 }
 
@@ -54,7 +55,7 @@ async fn a_get_is_not_retried_once_a_response_began_or_on_a_new_connection() {
     let pool = upstreams(&net).pool(&origin_of(&[URL]));
     fetch_text(&pool, get("/1")).await;
     let failure = send(&pool, get("/2")).await.unwrap_err();
-    assert!(matches!(failure.error, UpstreamError::Broken(_)), "{failure:?}");
+    assert_matches!(failure.error, UpstreamError::Broken(_), "{failure:?}");
     assert_eq!(seen.total(), 2);
 
     let seen = serve(&net, "10.0.0.2:80", |_| Reply::hang_up());
@@ -99,7 +100,7 @@ async fn no_upstream_at_all_is_an_error_at_once() {
     let pool = upstreams(&net).pool(&origin_of(&["http://10.0.0.8", "http://10.0.0.9"]));
     let began = Instant::now();
     let failure = send(&pool, get("/")).await.unwrap_err();
-    assert!(matches!(&failure.error, UpstreamError::Unreachable(text) if text.contains("10.0.0.")), "{failure:?}");
+    assert_matches!(&failure.error, UpstreamError::Unreachable(text) if text.contains("10.0.0."), "{failure:?}");
     assert_eq!((failure.tries.len(), began.elapsed()), (2, Duration::ZERO));
     let pool = upstreams(&net).pool(&origin_of(&["ftp://app"]));
     assert!(send(&pool, get("/")).await.unwrap_err().to_string().contains("ftp://app"));

@@ -1,5 +1,6 @@
 //! TLS to upstreams: the server's certificate must be valid for the request's `Host`.
 
+use std::assert_matches;
 use std::io::Write;
 use std::net::SocketAddr;
 
@@ -96,7 +97,7 @@ async fn the_host_is_sent_as_sni_and_verified() {
     let mut other = get("/");
     other.headers_mut().insert("host", "bank.example".parse().unwrap());
     let failure = send(&pool, other).await.unwrap_err();
-    assert!(matches!(&failure.error, UpstreamError::Unreachable(text) if text.contains("bank.example")), "{failure:?}");
+    assert_matches!(&failure.error, UpstreamError::Unreachable(text) if text.contains("bank.example"), "{failure:?}");
 }
 
 #[tokio::test]

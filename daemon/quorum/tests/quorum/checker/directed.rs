@@ -1,5 +1,6 @@
 //! Scripted histories that random seeds rarely or never produce. Each passes with the correct code, and fails with its planted bug.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use isochrone_ident::{StoreId, WallMicros};
@@ -139,7 +140,7 @@ fn q7_a_rejected_retry_is_not_applied_later() {
             let timer = timer_of(&rest);
             outputs = third.timer(NOW, timer);
         }
-        assert!(matches!(told, Some(Ok(Outcome::Written(Verdict::Refused(_))))), "{told:?}");
+        assert_matches!(told, Some(Ok(Outcome::Written(Verdict::Refused(_)))), "{told:?}");
         // A later round must not find the first attempt's value.
         let mut next = harness.proposer(3, 1);
         let found = harness.settle(&mut next);
@@ -177,7 +178,7 @@ fn q14_e_a_copy_carries_a_promise_that_only_a_leaving_replica_had() {
             slot_promised: ballot(9, 2),
             floor: 0,
         };
-        assert!(matches!(harness.ask(3, copy), AcceptorResponse::Done { .. }));
+        assert_matches!(harness.ask(3, copy), AcceptorResponse::Done { .. });
         let other_key = AcceptorRequest::Prepare { key: key(1), ballot: ballot(8, 3) };
         is_refused(&harness.ask(3, prepare(ballot(6, 2))), Why::Promised) && is_refused(&harness.ask(3, other_key), Why::Promised)
     });
@@ -190,15 +191,15 @@ fn q14_e_a_copy_depends_on_the_keys_own_promise_alone() {
     let copy = |record, promised, slot_promised| AcceptorRequest::Copy { key: Some(key(0)), record, promised, slot_promised, floor: 20 };
     // Neither the slot's promise nor the floor rejects a certified record.
     let slot_only = AcceptorRequest::Copy { key: None, record: None, promised: Ballot::NONE, slot_promised: ballot(31, 1), floor: 20 };
-    assert!(matches!(harness.ask(3, slot_only), AcceptorResponse::Done { .. }));
+    assert_matches!(harness.ask(3, slot_only), AcceptorResponse::Done { .. });
     let first = record(ballot(2, 1), live(1));
-    assert!(matches!(harness.ask(3, copy(Some(first), ballot(2, 1), Ballot::NONE)), AcceptorResponse::Done { .. }));
+    assert_matches!(harness.ask(3, copy(Some(first), ballot(2, 1), Ballot::NONE)), AcceptorResponse::Done { .. });
     // The key's own promise does. A replica that has a higher record acknowledges the copy.
     harness.ask(2, prepare(ballot(40, 1)));
     let second = record(ballot(6, 1), live(2));
     assert!(is_refused(&harness.ask(2, copy(Some(second.clone()), ballot(6, 1), Ballot::NONE)), Why::Promised));
     harness.ask(1, accept(&record(ballot(42, 2), live(3)), None));
-    assert!(matches!(harness.ask(1, copy(Some(second), ballot(50, 1), Ballot::NONE)), AcceptorResponse::Done { .. }));
+    assert_matches!(harness.ask(1, copy(Some(second), ballot(50, 1), Ballot::NONE)), AcceptorResponse::Done { .. });
     assert!(is_refused(&harness.ask(1, prepare(ballot(48, 3))), Why::Promised), "the copy still raises the promise");
 }
 

@@ -1,5 +1,7 @@
 //! Tests of an acceptor's responses while rows are unsynced, and of its listings (Q3, Q14c).
 
+use std::assert_matches;
+
 use isochrone_ident::StoreId;
 use isochrone_quorum::{
     Acceptor, AcceptorOptions, AcceptorRequest, AcceptorResponse, Answer, Ballot, Configuration, Content, KeyName, Request, Row, TableHash,
@@ -92,7 +94,7 @@ fn q3_a_response_waits_only_for_the_unsynced_rows_that_it_depends_on() {
     assert_eq!(numbers(&store.sync()), [2, 4], "the read of the first key does not wait for the second");
     assert_eq!(numbers(&store.sync()), [3]);
     assert_eq!(store.acceptor.held(), 0);
-    assert!(matches!(store.ask(AcceptorRequest::Read { key: key(1), known: Ballot::NONE }), Some(AcceptorResponse::Shown { .. })));
+    assert_matches!(store.ask(AcceptorRequest::Read { key: key(1), known: Ballot::NONE }), Some(AcceptorResponse::Shown { .. }));
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Tests of request deduplication, preconditions and reported outcomes.
 
+use std::assert_matches;
+
 use isochrone_ident::WallMicros;
 use isochrone_quorum::{
     AcceptSent, Accepted, AcceptorRequest, Act, Began, Change, Content, Effect, Expect, Failure, FailureReason, Mutation, OperationStats,
@@ -28,7 +30,7 @@ fn q11_another_request_under_the_same_nonce_is_refused() {
         let mut writer = harness.proposer(0, 1);
         let first = request(1, Expect::Anything, Act::Put(value(1)));
         let told = change(harness, &mut writer, first.clone());
-        assert!(matches!(told, Verdict::Applied { .. }));
+        assert_matches!(told, Verdict::Applied { .. });
         assert_eq!(change(harness, &mut writer, first.clone()), told, "a retry gets the original result");
         let other = RequestId { print: 77, ..first.id };
         change(harness, &mut writer, Change { id: other, act: Act::Delete, ..first.clone() }) == Verdict::Refused(Refusal::Reused)
@@ -62,7 +64,7 @@ fn q7_a_precondition_may_name_several_revisions() {
     let there = Verdict::Refused(Refusal::Precondition { found: Some(revision) });
     assert_eq!(verdict(&mut harness, Expect::NoneOf(vec![Revision(1), revision])), there);
     assert_eq!(verdict(&mut harness, Expect::AnyOf(vec![Revision(1)])), there);
-    assert!(matches!(verdict(&mut harness, Expect::AnyOf(vec![Revision(1), revision])), Verdict::Applied { .. }));
+    assert_matches!(verdict(&mut harness, Expect::AnyOf(vec![Revision(1), revision])), Verdict::Applied { .. });
 }
 
 #[test]
@@ -80,7 +82,7 @@ fn e8_q16_an_expired_value_becomes_a_tombstone_and_is_erased() {
     change(&mut harness, &mut writer, request(3, Expect::Present, Act::Put(over)));
     assert_eq!(collect(&mut harness, &[0, 1, 2]), Some(0), "only tombstones are erased");
     let expired = change(&mut harness, &mut writer, request(4, Expect::Anything, Act::Expire));
-    assert!(matches!(expired, Verdict::Applied { effect: Effect::Expired, .. }), "{expired:?}");
+    assert_matches!(expired, Verdict::Applied { effect: Effect::Expired, .. }, "{expired:?}");
     assert_eq!(change(&mut harness, &mut writer, request(5, Expect::Anything, Act::Expire)), Verdict::NothingThere);
     assert_eq!(collect(&mut harness, &[0, 1, 2]), Some(1));
 }

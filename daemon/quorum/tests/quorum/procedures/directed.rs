@@ -1,5 +1,6 @@
 //! Scripted transaction histories that random seeds rarely or never produce, including a coordinator crash at every step.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
@@ -88,7 +89,7 @@ fn t1b_a_coordinator_crash_at_any_step_is_atomic_and_frees_its_keys_soon() {
         run(&world, async {
             let seen = (read(&other, 0).await, read(&other, 1).await);
             for number in 0..3 {
-                assert!(matches!(write(&other, number, Expect::Anything, 20 + number).await, Verdict::Applied { .. }));
+                assert_matches!(write(&other, number, Expect::Anything, 20 + number).await, Verdict::Applied { .. });
             }
             assert!(
                 world.now() - died_at < FREE_WITHIN_MICROS,
@@ -118,10 +119,10 @@ fn read_over_intent_of_another_attempt(mutation: Option<Mutation>) -> Option<u64
         let transaction = TransactionId(7);
         let by = Attempt { transaction, nonce: 1, age: Age::OLDEST, until: WallMicros(first.now().0 + WINDOW_MICROS) };
         let intent = PlaceIntent { by, seen: Revision(0), write: Some(Content::Live(value(10))) };
-        assert!(matches!(
+        assert_matches!(
             submit(&first, &key(1), change(&first, Expect::Anything, Act::Lay(Box::new(intent)))).await,
             Verdict::Applied { .. }
-        ));
+        );
         // Then k0 is created, so the second coordinator writes k2 instead.
         write(&second, 0, Expect::Anything, 1).await;
         let conditions = vec![Condition { key: key(0), expect: Expect::Absent }];
@@ -182,7 +183,7 @@ fn commit_with_lost_responses(mutation: Option<Mutation>) -> Option<TransactionF
 fn t1d_a_deleted_record_means_an_unknown_outcome() {
     assert_eq!(commit_with_lost_responses(None), Some(TransactionFailure::OutcomeUnknown));
     let reported = commit_with_lost_responses(Some(Mutation::ConcludeLate));
-    assert!(matches!(reported, Some(TransactionFailure::NothingHappened(_))), "the planted bug was not detected: {reported:?}");
+    assert_matches!(reported, Some(TransactionFailure::NothingHappened(_)), "the planted bug was not detected: {reported:?}");
 }
 
 #[test]
@@ -202,7 +203,7 @@ fn t2b_a_committed_revision_is_usable_in_a_precondition_immediately() {
             })
             .collect();
         // The intents are not resolved yet.
-        assert!(matches!(write(&other, 0, Expect::Revision(revisions[0]), 20).await, Verdict::Applied { .. }));
+        assert_matches!(write(&other, 0, Expect::Revision(revisions[0]), 20).await, Verdict::Applied { .. });
         assert!(
             matches!(write(&other, 1, Expect::Absent, 21).await, Verdict::Refused(Refusal::Precondition { found }) if found == Some(revisions[1]))
         );
@@ -224,7 +225,7 @@ fn a_request_with_an_idempotency_key_runs_once_and_a_retry_gets_the_same_respons
         assert_eq!(read(&other, 0).await, Some(20), "the retry was not applied again");
         let reused = TransactionRequest { name: Some((99, 2)), ..transaction };
         let refused = transact(&other, &options(None), &reused, u64::MAX).await;
-        assert!(matches!(refused, Err(TransactionFailure::Refused { refusal: Refusal::Reused, .. })), "{refused:?}");
+        assert_matches!(refused, Err(TransactionFailure::Refused { refusal: Refusal::Reused, .. }), "{refused:?}");
     });
 }
 

@@ -1,6 +1,7 @@
 //! Tests of sagas (T5): a driver and then its successor crash at every step, drivers compete, and clients cancel. Each step's effect is a
 //! separate register, which must be written at most once.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
@@ -250,7 +251,7 @@ fn never_done(dies: bool) -> StepStanding {
     });
     if !dies {
         run(&world, async {
-            assert!(matches!(drive_saga(&first, &ExternalService(&first), &options, ID, driver).await, Ok(DriveOutcome::Ended(_))))
+            assert_matches!(drive_saga(&first, &ExternalService(&first), &options, ID, driver).await, Ok(DriveOutcome::Ended(_)))
         });
     }
     run(&world, async {
