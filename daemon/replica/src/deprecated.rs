@@ -30,3 +30,11 @@ pub type NotedPage = crate::ChangePage;
 /// The former name of [`crate::ChangePosition`].
 #[doc(hidden)]
 pub use crate::ChangePosition as Place;
+
+impl crate::Session {
+    /// The former name of [`Self::record_write`].
+    #[deprecated(note = "renamed to `record_write`")]
+    pub fn note_write(&mut self, version: isochrone_ident::Version, causes: &crate::Causes) {
+        self.record_write(version, causes);
+    }
+}
