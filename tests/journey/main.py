@@ -4,6 +4,7 @@ import re
 import shutil
 import sys
 import time
+from collections import Counter
 from functools import partial
 from pathlib import Path
 
@@ -266,9 +267,14 @@ class Journey:
         with self.load("upgrade") as load:
             output = self.manual.follow("Upgrade", change=lambda script: script.replace("isochrone restart", "systemctl restart isochrone"))
             assert "finished" in output
+        # A stopping daemon of 0.5.0 closes a new Redis connection without waiting for its first command.
+        unread = Counter({(f"redis {region}", repr(AssertionError([b"", b""]))): 1 for region in NAMES})
+        assert load.failures <= unread, load.failures
+        self.assert_no_write_is_lost("upgrade", load)
+        with self.load("upgraded") as load:
             self.hosts["eu"].run("sudo isochrone restart")
         assert not load.failures, load.failures
-        self.assert_no_write_is_lost("upgrade", load)
+        self.assert_no_write_is_lost("upgraded", load)
         self.hosts["eu"].run("sudo systemctl stop isochrone.socket isochrone; ! pgrep -x isochrone")
 
 
