@@ -192,14 +192,15 @@ fn c2_a_removal_at_a_daemon_that_is_no_replica_takes_effect_although_the_replica
             s.settle_with_slots().await;
             let filling = format!(r#"{{"set": {{"field": "{}"}}}}"#, "x".repeat(10_000));
             let mut count = 0;
-            for set in 0..8 {
+            for set in 0..32 {
                 let path = format!("/v1/sets/cache/{set}");
                 http(&s, 3, &path, r#"{"add": ["own"]}"#).await;
                 http(&s, 0, &path, r#"{"add": ["gone"]}"#).await;
                 for map in (0..30).flat_map(|map| [map; 2]) {
                     http(&s, 0, &format!("/v1/maps/cache/{set}.{map}"), &filling).await;
                 }
-                pause(50).await;
+                // Few removals hit the race, so there are many, after different delays.
+                pause(50 + set % 8 * 50).await;
                 http(&s, 3, &path, r#"{"remove": ["gone"]}"#).await;
                 pause(1_000).await;
                 count += usize::from(http(&s, 1, &path, "").await.contains("gone"));

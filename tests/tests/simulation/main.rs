@@ -98,14 +98,15 @@ fn assert_caught(mutation: Mutation, seed: u64, faults: &[Planned], kinds: &[Vio
 
 #[test]
 fn t3a_reading_accounts_one_by_one_is_caught() {
-    let outcome = |mutation| {
-        let shape = Some(Shape::of(3, 1, false, 1));
-        let plan = Plan { shape, faults: Some(Vec::new()), only_strong: true, mutation, ..Plan::new(1, TIME * 4) };
+    const SEED: u64 = 3;
+    let outcome = |mutation, seed| {
+        let shape = Some(Shape::of(3, 1, false, seed));
+        let plan = Plan { shape, faults: Some(Vec::new()), only_strong: true, mutation, ..Plan::new(seed, TIME * 4) };
         run_alone(plan).violations
     };
-    assert_eq!(outcome(None), []);
-    let caught = outcome(Some(Mutation::SplitSnapshots));
-    assert!(ViolationKind::BankSum.is_among(&caught), "{caught:?}");
+    let is_caught = |bug, seed| ViolationKind::BankSum.is_among(&outcome(Some(bug), seed));
+    isochrone_pins::assert_caught(&[(Mutation::SplitSnapshots, SEED)], 1..12, is_caught);
+    assert_eq!(outcome(None, SEED), []);
 }
 
 /// A partitioned daemon loses power right after it has acknowledged each write. A random crash rarely comes before the next sync.

@@ -40,7 +40,7 @@ fn e7_a_leftover_that_is_served_after_the_replicas_have_dropped_the_tombstone_is
         let planted = Plan { seed, shape: Some(Shape::of(5, 1, false, seed)), mutation: Some(bug), ..plan(&[]) };
         ViolationKind::Resurrection.is_among(&super::run_alone(planted).violations)
     };
-    isochrone_pins::assert_caught(&[(Mutation::ServeLeftovers, 4)], 3..12, is_caught);
+    isochrone_pins::assert_caught(&[(Mutation::ServeLeftovers, 5)], 3..12, is_caught);
 }
 
 #[test]

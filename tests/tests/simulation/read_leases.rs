@@ -250,7 +250,7 @@ fn q24_histories_with_leases_are_linearizable_under_faults() {
 }
 
 /// The quorum crate's model and checker catch the others, which need a finer control of single messages.
-const CAUGHT_BY_SEEDS: &[(QuorumBug, u64)] = &[(QuorumBug::IgnoreLeases, 1), (QuorumBug::LeaseUnderIntent, 3)];
+const CAUGHT_BY_SEEDS: &[(QuorumBug, u64)] = &[(QuorumBug::IgnoreLeases, 1), (QuorumBug::LeaseUnderIntent, 1)];
 
 #[test]
 fn q23_planted_bugs_of_leases_are_caught() {
