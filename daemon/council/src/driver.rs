@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use isochrone_ident::NodeId;
 use openraft::rt::WatchReceiver;
-use openraft::{ChangeMembers, ServerState};
+use openraft::{ChangeMembers, Precondition, ServerState};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -158,7 +158,8 @@ impl LeaderDriver {
     async fn align_membership(&mut self, metrics: &RaftMetrics, state: &ClusterState) -> bool {
         let Some(change) = self.next_change(metrics, state) else { return false };
         tracing::info!(?change, "changing the council's membership");
-        let changing = Box::pin(self.proposer.raft.change_membership(change, true));
+        let is_current = Precondition::LastMembershipLogId { last_membership_log_id: *metrics.membership_config.log_id() };
+        let changing = Box::pin(self.proposer.raft.change_membership_if(change, true, [is_current]));
         match timeout(self.max_wait, changing).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => tracing::debug!(%error, "the council's membership change failed; will retry"),
@@ -169,6 +170,10 @@ impl LeaderDriver {
 
     fn next_change(&self, metrics: &RaftMetrics, state: &ClusterState) -> Option<ChangeMembers<NodeId, RaftNode>> {
         let membership = metrics.membership_config.membership();
+        // An interrupted change of voters leaves a joint configuration. The engine would add a third voter set to it, which members reject.
+        if let [_, goal] = membership.get_joint_config().as_slice() {
+            return Some(ChangeMembers::ReplaceAllVoters(goal.clone()));
+        }
         let raft_nodes: BTreeMap<NodeId, RaftNode> = membership.nodes().map(|(&node, &raft_node)| (node, raft_node)).collect();
         let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
         let new: BTreeMap<NodeId, RaftNode> =
@@ -177,7 +182,7 @@ impl LeaderDriver {
             return Some(ChangeMembers::AddNodes(new));
         }
         let wanted = self.wanted_voters(metrics, state, &voters);
-        if !wanted.is_empty() && (wanted != voters || membership.get_joint_config().len() > 1) {
+        if !wanted.is_empty() && wanted != voters {
             return Some(ChangeMembers::ReplaceAllVoters(wanted));
         }
         let is_gone = |node: &NodeId, raft_node: RaftNode| state.members.get(node).is_none_or(|m| m.store != raft_node.store);

@@ -320,6 +320,26 @@ async fn q15_the_bootstrap_node_with_an_empty_disk_does_not_use_the_vote_of_its_
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_change_of_voters_that_timed_out_is_completed_before_the_next_one() {
+    let mut cluster = Cluster::tuned_of(32, &THREE, |o| o.replace_voter_after = Duration::from_secs(1)).await;
+    for (n, region) in [(4, "sa"), (5, "af"), (6, "oc")] {
+        cluster.start(member(n, region)).await;
+    }
+    tokio::join!(cluster.join(4, 1), cluster.join(5, 1), cluster.join(6, 1));
+    // The leader has appended the joint configuration of three and five voters, and gets no response for longer than it waits.
+    cluster.until(1, |c| c.status().voters.len() == 5).await;
+    for n in 2..=6 {
+        cluster.cut(n, 1);
+    }
+    cluster.stop(2).await;
+    sleep(Duration::from_secs(3)).await;
+    cluster.heal();
+    for n in [1, 3, 4, 5, 6] {
+        cluster.until(n, |c| c.state().voters == [1, 3, 4, 5, 6].map(NodeId).into()).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn nobody_is_retired_without_a_majority_and_the_count_restarts_after_its_return() {
     let mut cluster = Cluster::tuned_of(28, &["us", "eu", "ap", "sa", "af"], AWAY).await;
     cluster.settle(1).await;
