@@ -8,7 +8,7 @@ use futures_util::future::OptionFuture;
 use isochrone_config::{ClusterSpec, OriginSpec};
 use isochrone_edge::caches::CacheHook;
 use isochrone_edge::{Api, Auth, Backend, DepartureOrder, EdgeLimits, LifecycleOperator, Operator};
-use isochrone_ident::{Namespace, Slot};
+use isochrone_ident::{Namespace, NodeId, Slot};
 use isochrone_node::{Node, NodeParts, OriginHook};
 use isochrone_proxy::Proxy;
 use isochrone_proxy::cluster::ClusterOptions;
@@ -16,7 +16,6 @@ use isochrone_replica::{Record, State};
 use isochrone_simulator::host::{node_id, parts, record_fatal, start};
 use isochrone_simulator::world::World;
 use isochrone_simulator::world::{HostCommand, elapsed};
-use isochrone_store::Store;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::clients::{bank, leased, local, request_queue, strong, unique_keys, watching};
@@ -240,7 +239,7 @@ fn report(shared: &Shared, me: usize, node: &Node) -> Report {
         members: status.members.len(),
         leader: (status.council.leader, status.council.term),
         replication: Operator::replication(node).unwrap_or_default(),
-        holds: if is_converging { scan_store(node.store()) } else { before.holds },
+        holds: if is_converging { scan_store(node, node_id(&shared.shape, me, shared.disks_lost_by(me))) } else { before.holds },
         wrote: before.wrote,
         verified: before.verified,
     }
@@ -255,15 +254,19 @@ fn is_placed(shared: &Shared, node: &Node, status: &isochrone_edge::Status) -> b
 }
 
 /// Scans the whole store, slot by slot. `None` if a read fails.
-fn scan_store(store: &Store) -> Option<BTreeMap<TypedKey, StoredRecord>> {
+fn scan_store(node: &Node, id: NodeId) -> Option<BTreeMap<TypedKey, StoredRecord>> {
+    let store = node.store();
+    let id = id.to_string();
     let mut all = BTreeMap::new();
     for slot in Slot::all().filter(|&slot| store.slot_totals(slot).keys > 0) {
         let mut after = None;
         loop {
             let page = store.scan_slot(slot, after.as_ref(), 1 << 20).ok()?;
-            all.extend(
-                page.entries.into_iter().map(|e| (TypedKey { kind: e.kind, name: (e.ns, e.key.to_string()) }, stored_record(e.record))),
-            );
+            for entry in page.entries {
+                let placement = Operator::placement_of(node, &entry.ns, &entry.key);
+                let is_replica = placement.is_ok_and(|placement| placement.replicas.iter().any(|replica| replica.node == id));
+                all.insert(TypedKey { kind: entry.kind, name: (entry.ns, entry.key.to_string()) }, stored_record(entry.record, is_replica));
+            }
             match page.next {
                 Some(next) => after = Some(next),
                 None => break,
@@ -273,14 +276,14 @@ fn scan_store(store: &Store) -> Option<BTreeMap<TypedKey, StoredRecord>> {
     Some(all)
 }
 
-fn stored_record(record: Record) -> StoredRecord {
+fn stored_record(record: Record, is_replica: bool) -> StoredRecord {
     let canonical = xxh3_128(&postcard::to_vec(&record.state).unwrap_or_default());
     let (value, collectable) = match &record.state {
         State::Live(live) => (Some(live.value.clone()), live.expires_at.map(|_| "an expired value")),
         State::Tombstone => (None, Some("a delete")),
         State::Typed(typed) => (None, typed.expires_at().map(|_| "an expired state")),
     };
-    StoredRecord { version: record.version, value, collectable, canonical, record }
+    StoredRecord { version: record.version, value, collectable, canonical, record, is_replica }
 }
 
 /// Whether a namespace's acknowledged writes must survive.

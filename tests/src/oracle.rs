@@ -106,7 +106,7 @@ pub(crate) fn differing(shared: &Shared, reports: &[Report]) -> Option<String> {
     })
 }
 
-/// Whether `wanted` daemons hold the same state and no others hold the key. The exception is a non-replica whose own dots are in the state.
+/// Whether `wanted` replicas hold the same state and no others hold the key. The exception is a non-replica whose own dots are in the state.
 /// It keeps the record to derive its next dot (E3).
 fn are_equal(shared: &Shared, holders: &BTreeMap<usize, StoredRecord>, wanted: usize) -> bool {
     let mut records = holders.values().map(|held| held.record.clone());
@@ -114,9 +114,9 @@ fn are_equal(shared: &Shared, holders: &BTreeMap<usize, StoredRecord>, wanted: u
     let Ok(all) = records.try_fold(first, Record::merge) else { return false };
     let keeps = |n: usize, held: &StoredRecord| {
         let own = isochrone_simulator::host::node_id(&shared.shape, n, shared.disks_lost_by(n));
-        held.record.as_typed().is_some_and(|typed| typed.has_dots_of(own))
+        !held.is_replica && held.record.as_typed().is_some_and(|typed| typed.has_dots_of(own))
     };
-    let equal = holders.values().filter(|held| held.record.state == all.state).count();
+    let equal = holders.values().filter(|held| held.is_replica && held.record.state == all.state).count();
     let differ_rightly = holders.iter().all(|(&n, held)| held.record.state == all.state || keeps(n, held));
     let kept = holders.iter().filter(|&(&n, held)| keeps(n, held)).count();
     differ_rightly && equal >= wanted && holders.len() <= wanted + kept

@@ -48,6 +48,8 @@ pub struct StoredRecord {
     pub canonical: u128,
     /// The full record.
     pub record: Record,
+    /// Whether the node is a replica of the key.
+    pub is_replica: bool,
 }
 
 /// The last state that a node reported.
