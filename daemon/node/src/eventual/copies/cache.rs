@@ -121,6 +121,8 @@ pub(crate) struct ReadCopy {
     ticket: CopyTicket,
     /// If it came with the response to a forwarded write, the replica's clock in that response (R3).
     pub(super) written_at: Option<Hlc>,
+    /// Whether the local store contributed something that the replica lacked. The replica never gets that if its writer is lost.
+    has_local_state: bool,
     stream_state: Arc<StreamState>,
     /// Set before the next heartbeat is published, so a reader that still holds the copy cannot take that heartbeat as proof of freshness.
     is_outdated: AtomicBool,
@@ -235,12 +237,13 @@ impl CopyCache {
         }
     }
 
-    /// Invalidates a key's copy after a local write, because a copy includes the local state. It stays if `is_kept` holds for its version.
+    /// Invalidates a key's copy after a local change, because a copy includes the local state. It stays if it is the replica's own state,
+    /// and `is_kept` holds for its version.
     pub(crate) fn own_changed(&self, hash: KeyHash, is_kept: impl FnOnce(Version) -> bool) {
         let stripe = usize::try_from(hash.0 % STRIPES as u64).unwrap_or(0);
         let mut commits = lock(&self.own[stripe]);
         *commits += 1;
-        self.drop_if(hash, |copy| !copy.record.as_ref().is_some_and(|record| is_kept(record.version)));
+        self.drop_if(hash, |copy| copy.has_local_state || !copy.record.as_ref().is_some_and(|record| is_kept(record.version)));
     }
 
     /// Whether local commits must invalidate copies.
@@ -283,6 +286,7 @@ pub(crate) struct NewCopy<'a> {
     pub(crate) from: NodeId,
     pub(crate) ticket: CopyTicket,
     pub(crate) written_at: Option<Hlc>,
+    pub(crate) has_local_state: bool,
 }
 
 impl NewCopy<'_> {
@@ -296,6 +300,7 @@ impl NewCopy<'_> {
             from: self.from,
             ticket: self.ticket,
             written_at: self.written_at,
+            has_local_state: self.has_local_state,
             stream_state,
             is_outdated: AtomicBool::new(false),
         }
@@ -350,7 +355,7 @@ mod tests {
         fn new_copy(&self, bytes: usize) -> ReadCopy {
             let value = bytes::Bytes::from(vec![0; bytes]);
             let record = Some(Record::live(version(5), Live { value, content_type: None, expires_at: None }));
-            NewCopy { name: self.name(), key: &self.key, record, from: R, ticket: ticket(3), written_at: None }
+            NewCopy { name: self.name(), key: &self.key, record, from: R, ticket: ticket(3), written_at: None, has_local_state: false }
                 .into_copy(Arc::clone(&self.stream_state))
         }
 
@@ -371,6 +376,17 @@ mod tests {
         assert!(is_dropped(&write(OTHER, 1, 6)), "another replica that is ahead");
         assert!(bench.cache.copy_of(&bench.name()).is_none());
         assert_eq!(copy.watermark(), None, "a reader that still holds the copy sees that it is invalid");
+    }
+
+    #[test]
+    fn e10_a_copy_does_not_outlive_a_swept_record_that_the_replica_lacks() {
+        let bench = Bench::new();
+        let hash = bench.name().hash();
+        for has_local_state in [false, true] {
+            bench.cache.insert(hash, bench.cache.own_ticket(hash), ReadCopy { has_local_state, ..bench.new_copy(1) });
+            bench.cache.own_changed(hash, |known| known == version(5));
+            assert_eq!(bench.cache.copy_of(&bench.name()).is_none(), has_local_state);
+        }
     }
 
     #[test]

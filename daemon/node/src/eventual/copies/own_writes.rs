@@ -151,7 +151,15 @@ impl ReadPath {
         let name = CopiedKey { ns: &state.ns, kind: state.kind, key: state.key.as_bytes() };
         let stored = self.store.get(ClusterView::slot(name.ns, name.key), name.ns, name.kind, name.key);
         if stored.is_ok_and(|stored| stored.is_none_or(|stored| stored.version <= version)) {
-            let new_copy = NewCopy { name, key: &state.key, record: state.record.clone(), from: replica, ticket, written_at: None };
+            let new_copy = NewCopy {
+                name,
+                key: &state.key,
+                record: state.record.clone(),
+                from: replica,
+                ticket,
+                written_at: None,
+                has_local_state: false,
+            };
             lock(&self.copies.holder).insert(&self.copies.cache, own_ticket, new_copy, true);
         }
     }

@@ -186,7 +186,9 @@ impl ReadPath {
         if wanted.kind == Kind::Counter {
             self.copies.recent.insert_counter(&wanted.name(), wanted.key, record.clone(), ticket.shown);
         }
-        let new_copy = NewCopy { name: wanted.name(), key: wanted.key, record, from, ticket, written_at };
+        let version_of = |record: &Option<Record>| record.as_ref().map(|record| record.version);
+        let has_local_state = version_of(&record) != version_of(&response.record);
+        let new_copy = NewCopy { name: wanted.name(), key: wanted.key, record, from, ticket, written_at, has_local_state };
         let is_checked = !self.local.options.has_planted_bug(Mutation::KeepOvertakenCopy);
         lock(&self.copies.holder).insert(&self.copies.cache, own_ticket, new_copy, is_checked);
     }
