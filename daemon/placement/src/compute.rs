@@ -199,6 +199,12 @@ impl<'a> TableInputs<'a> {
                 restore_positions(&mut cells[first_cell..first_cell + depth.min(READ_REPLICAS)], before);
             }
         }
+        // The last slots may have needed two nodes in a zone where only one was below its cap. Earlier slots can move to that one.
+        if depth > 0 && !matches!(earlier, Earlier::Kept(_)) {
+            for members in cells.chunks_mut(depth).rev() {
+                topology.relieve(members);
+            }
+        }
         cells
     }
 }
@@ -229,6 +235,39 @@ mod tests {
         Candidate { node: NodeId(number as u128), region: region(number % regions), zone: None, capacity }
     }
 
+    /// The load and the cap of each node that is above its cap in a first table. The regions lie on a line, `step_micros` apart.
+    fn above_cap(candidates: &[Candidate], weights: &RegionWeights, width: u8, goal: Goal, step_micros: u32) -> Vec<(u32, u32)> {
+        let mut topology = CandidateTopology::new(candidates, weights, width);
+        let regions = topology.regions().len();
+        let trip = |a: usize, b: usize| (region(a), region(b), (b - a) as u32 * step_micros + 500);
+        let trips = (0..regions).flat_map(|a| (a..regions).map(move |b| trip(a, b))).collect();
+        TableInputs::new(candidates, width, goal, &trips).assign_slots(&mut topology, Earlier::Nothing);
+        topology.above_cap()
+    }
+
+    #[test]
+    fn p2_the_last_slots_find_enough_regions_below_their_caps() {
+        let clusters: [(usize, u8, &[u32]); 3] = [
+            (15, 3, &[400, 400, 10, 400, 50, 100, 50, 400, 400, 100, 100, 100]),
+            (11, 2, &[400, 100, 100, 10, 10, 100, 50, 100, 100, 50]),
+            (11, 3, &[50, 50, 100, 10, 100, 100, 10, 100, 100, 400, 10]),
+        ];
+        for (nodes, width, capacities) in clusters {
+            let regions = capacities.len();
+            let candidates = Vec::from_iter((0..nodes).map(|n| candidate(n, regions, capacities[n % regions])));
+            for step_micros in [15_000, 25_000, 40_000] {
+                let above = above_cap(&candidates, &RegionWeights::default(), width, Goal::Majority, step_micros);
+                assert_eq!(above, [], "{regions} regions, {step_micros} µs apart");
+            }
+        }
+    }
+
+    #[test]
+    fn p2_a_region_with_two_replicas_of_the_last_slots_keeps_its_nodes_within_their_caps() {
+        let candidates = Vec::from_iter((0..10).map(|n| candidate(n, 3, 100)));
+        assert_eq!(above_cap(&candidates, &RegionWeights::default(), 4, Goal::Majority, 40_000), []);
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(48))]
 
@@ -239,11 +278,8 @@ mod tests {
         ) {
             let candidates: Vec<Candidate> = capacities.iter().enumerate().map(|(n, &capacity)| candidate(n, regions, capacity)).collect();
             let weights = steps.into_iter().enumerate().map(|(r, step)| (region(r), WeightStep::new(step).expect("in range"))).collect();
-            let mut topology = CandidateTopology::new(&candidates, &weights, width);
-            let trips = (0..regions).flat_map(|a| (a..regions).map(move |b| (region(a), region(b), (b - a) as u32 * 40_000 + 500))).collect();
             let goal = if strong { Goal::Majority } else { Goal::FirstRead };
-            TableInputs::new(&candidates, width, goal, &trips).assign_slots(&mut topology, Earlier::Nothing);
-            prop_assert_eq!(topology.above_cap(), Vec::<(u32, u32)>::new(), "(load, cap)");
+            prop_assert_eq!(above_cap(&candidates, &weights, width, goal, 40_000), [], "(load, cap)");
         }
     }
 }

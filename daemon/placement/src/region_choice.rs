@@ -6,11 +6,14 @@
 //!   cost = mean latency + a little for each step down the ranking + a little for each replica that moves + the regions' prices
 //! ```
 //!
+//! Two much larger costs come first: that of a region at its load cap, and below it that of a large continent without a replica.
+//!
 //! A region's price rises with each slot that it gets, and falls with each that it does not get, so that its load settles within its
 //! bounds. The prices are the dual variables of the linear program, found by subgradient steps (Neely 2010, "Stochastic Network
 //! Optimization with Application to Communication and Queueing Systems", chapter 3). All costs are in milliseconds.
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use isochrone_ident::{SLOTS, Slot};
 
@@ -35,8 +38,10 @@ const MOVE_MS: f64 = 3.0;
 const BALANCE_MS: f64 = 4.0;
 /// The same in a table that follows its traffic, where balance moves nothing.
 const FOLLOWING_BALANCE_MS: f64 = 0.5;
-/// The price of a region that is at its cap.
-const FULL_MS: f64 = 1e6;
+/// The cost of each large continent without a replica. It exceeds the prices that the passes can reach.
+const CONTINENT_MISSING_MS: f64 = 1e5;
+/// The weight of a region's [`Space`]. It exceeds the cost of all continents, because their nodes may be too small for every slot.
+const SPACE_MS: f64 = 1e6;
 /// How much one slot changes a price, in each pass over the slots. Only the choices of the last pass count.
 const PRICE_STEPS_MS: [f64; 5] = [1.0, 0.3, 0.1, 0.03, 0.02];
 
@@ -79,7 +84,8 @@ pub(crate) struct RegionChoice<'a> {
 #[derive(Clone, Copy)]
 struct RegionSet {
     positions: u16,
-    mean_ms: f64,
+    /// The mean latency, plus the cost of the continents that it misses.
+    cost_ms: f64,
 }
 
 /// What one slot can choose from.
@@ -88,9 +94,11 @@ struct SlotOptions {
     pool: Vec<(usize, f64)>,
     /// The positions in the pool that it must keep.
     required: u16,
-    /// An index into the lists of sets, which slots with the same pool share.
-    sets: usize,
+    sets: Rc<[RegionSet]>,
 }
+
+/// The sets for each pool and its required positions. Slots with the same pool share them.
+type SetCache = BTreeMap<(Vec<usize>, u16), Rc<[RegionSet]>>;
 
 /// A region's price, and the fractions of the slots that it should get.
 struct RegionPrice {
@@ -103,6 +111,16 @@ struct RegionPrice {
     /// The slots that it is certain to get.
     load: u32,
     cap: u32,
+    space: Space,
+}
+
+/// How a region's cap limits the next slot's choice. Regions are preferred in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Space {
+    /// Without it, the other regions would be full before the last slot.
+    Needed,
+    Available,
+    Full,
 }
 
 impl RegionPrice {
@@ -139,37 +157,49 @@ impl<'a> RegionChoice<'a> {
         if self.extra == 0 || (self.goal != Goal::Majority && !self.base.contains(&0)) {
             return Vec::new();
         }
-        let mut set_lists = Vec::new();
-        let mut list_of_pool = BTreeMap::new();
-        let mut slots = Vec::new();
-        for slot in Slot::all() {
-            let (pool, required) = self.pool(slot, earlier);
-            let regions = Vec::from_iter(pool.iter().map(|(region, _)| *region));
-            let sets = *list_of_pool.entry((regions, required)).or_insert_with_key(|(regions, _)| {
-                set_lists.push(self.sets(regions, required));
-                set_lists.len() - 1
-            });
-            slots.push(SlotOptions { pool, required, sets });
-        }
         let mut prices = self.prices();
+        let mut cache = SetCache::new();
+        let mut slots = Vec::from_iter(Slot::all().map(|slot| self.options(slot, earlier, &prices, &mut cache)));
         let mut choices = Vec::new();
         for slot in &slots {
             slot.regions(slot.required).for_each(|region| prices[region].load += 1);
         }
+        self.update_space(&mut prices, u32::from(SLOTS));
         for (pass, step_ms) in (1..).zip(PRICE_STEPS_MS) {
-            for slot in &slots {
-                let positions = slot.cheapest(&set_lists[slot.sets], &prices);
-                let chosen = Vec::from_iter(slot.regions(positions));
+            let is_last_pass = pass == PRICE_STEPS_MS.len();
+            for (slot, options) in Slot::all().zip(&mut slots) {
+                // A pool may lack the regions that still have space.
+                if is_last_pass && prices.len() > POOL_MAX && prices.iter().any(|price| price.space != Space::Available) {
+                    *options = self.options(slot, earlier, &prices, &mut cache);
+                }
+                let positions = options.cheapest(&prices);
+                let chosen = Vec::from_iter(options.regions(positions));
                 for (region, price) in prices.iter_mut().enumerate() {
                     price.update(chosen.contains(&region), step_ms);
                 }
-                if pass == PRICE_STEPS_MS.len() {
-                    slot.regions(positions & !slot.required).for_each(|region| prices[region].load += 1);
+                if is_last_pass {
+                    options.regions(positions & !options.required).for_each(|region| prices[region].load += 1);
                     choices.push(chosen);
+                    self.update_space(&mut prices, u32::from(SLOTS) - choices.len() as u32);
                 }
             }
         }
         choices
+    }
+
+    /// A region takes at most one replica of each slot, so its space beyond `slots_left` is of no use. Once the usable space barely covers
+    /// the replicas that are left, each slot has to take the regions that would otherwise lose some.
+    fn update_space(&self, prices: &mut [RegionPrice], slots_left: u32) {
+        let usable = |price: &RegionPrice| price.cap.saturating_sub(price.load).min(slots_left);
+        let reachable: u32 = prices.iter().map(|price| price.load + usable(price)).sum();
+        let is_tight = reachable < self.extra as u32 * (u32::from(SLOTS) + 1);
+        for price in prices {
+            price.space = match usable(price) {
+                0 => Space::Full,
+                slots if is_tight && slots == slots_left => Space::Needed,
+                _ => Space::Available,
+            };
+        }
     }
 
     /// Reads gain little from an uneven load, and the smallest cache bounds what a slot holds. Majorities gain more.
@@ -180,7 +210,16 @@ impl<'a> RegionChoice<'a> {
             let extra = |factor: f64| (share * factor - self.base[region] as f64).clamp(0.0, 1.0);
             let fair = extra(1.0);
             let cap = slots(extra(LOAD_CAP));
-            let balanced = RegionPrice { ms: 0.0, balance_ms: BALANCE_MS, least: extra(least), fair, most: extra(most), load: 0, cap };
+            let balanced = RegionPrice {
+                ms: 0.0,
+                balance_ms: BALANCE_MS,
+                least: extra(least),
+                fair,
+                most: extra(most),
+                load: 0,
+                cap,
+                space: Space::Available,
+            };
             let Some(most) = self.room.as_ref().map(|room| room[region]) else { return balanced };
             RegionPrice { balance_ms: FOLLOWING_BALANCE_MS, least: 0.0, fair: fair.min(most), most, cap: slots(most), ..balanced }
         };
@@ -193,9 +232,8 @@ impl<'a> RegionChoice<'a> {
         replicas.filter_map(|node| self.topology.site_of(node)).map(|site| self.topology.region_of(site)).collect()
     }
 
-    /// The regions that a slot chooses from: those that it has, the best of each large continent, and then the best others. Also returns
-    /// the positions of those that it must keep.
-    fn pool(&self, slot: Slot, earlier: Earlier<'_>) -> (Vec<(usize, f64)>, u16) {
+    /// A slot's pool has the regions that hold it, the best of each large continent, and then the best others. Full regions come last.
+    fn options(&self, slot: Slot, earlier: Earlier<'_>, prices: &[RegionPrice], cache: &mut SetCache) -> SlotOptions {
         let held = match earlier {
             Earlier::Nothing => Vec::new(),
             Earlier::Preferred(table) | Earlier::Kept(table) => self.regions_in(table, slot),
@@ -203,34 +241,31 @@ impl<'a> RegionChoice<'a> {
         let has_extra = |region: usize| held.iter().filter(|held| **held == region).count() > self.base[region];
         let mut ranked = self.topology.rank(slot, 1, &[]).regions();
         ranked.retain(|region| self.is_eligible[*region]);
-        let leaders = Vec::from_iter(self.continents.iter().filter_map(|group| ranked.iter().find(|region| group.contains(region))));
+        let leader = |group: &Vec<usize>| ranked.iter().find(|region| group.contains(region) && prices[**region].space != Space::Full);
+        let leaders = Vec::from_iter(self.continents.iter().filter_map(leader));
         let cost = |(rank, &region): (usize, &usize)| (region, rank as f64 * RANK_MS + if has_extra(region) { 0.0 } else { MOVE_MS });
         let mut pool = Vec::from_iter(ranked.iter().enumerate().map(cost));
-        pool.sort_by_key(|(region, _)| (!has_extra(*region), !leaders.contains(&region)));
+        pool.sort_by_key(|(region, _)| (!has_extra(*region), prices[*region].space, !leaders.contains(&region)));
         pool.truncate(POOL_MAX);
         pool.sort_unstable_by_key(|(region, _)| *region);
         let kept = (0..pool.len()).filter(|&position| has_extra(pool[position].0)).fold(0_u16, |bits, position| bits | 1 << position);
         let is_required = matches!(earlier, Earlier::Kept(_)) && kept.count_ones() as usize <= self.extra;
-        (pool, if is_required { kept } else { 0 })
+        let required = if is_required { kept } else { 0 };
+        let regions = Vec::from_iter(pool.iter().map(|(region, _)| *region));
+        let sets = cache.entry((regions, required)).or_insert_with_key(|(regions, _)| self.sets(regions, required).into());
+        SlotOptions { pool, required, sets: Rc::clone(sets) }
     }
 
-    /// The sets in a pool that have the `required` positions, and miss the fewest continents.
+    /// The sets in a pool that have the `required` positions.
     fn sets(&self, pool: &[usize], required: u16) -> Vec<RegionSet> {
         let mut regions = Vec::from_iter(self.base.iter().enumerate().flat_map(|(region, &count)| std::iter::repeat_n(region, count)));
         let base_replicas = regions.len();
         let mut sets = Vec::new();
-        let mut fewest_missing = usize::MAX;
         for positions in (0..1_u16 << pool.len()).filter(|bits| bits.count_ones() as usize == self.extra && bits & required == required) {
             regions.truncate(base_replicas);
             regions.extend(positions_in(positions).map(|position| pool[position]));
-            let missing = self.missing_continents(&regions);
-            if missing < fewest_missing {
-                fewest_missing = missing;
-                sets.clear();
-            }
-            if missing == fewest_missing {
-                sets.push(RegionSet { positions, mean_ms: self.distances.mean_latency(&regions, self.goal) });
-            }
+            let missing_ms = self.missing_continents(&regions) as f64 * CONTINENT_MISSING_MS;
+            sets.push(RegionSet { positions, cost_ms: self.distances.mean_latency(&regions, self.goal) + missing_ms });
         }
         sets
     }
@@ -256,15 +291,20 @@ impl SlotOptions {
     }
 
     /// The positions of the cheapest set.
-    fn cheapest(&self, sets: &[RegionSet], prices: &[RegionPrice]) -> u16 {
+    fn cheapest(&self, prices: &[RegionPrice]) -> u16 {
         let mut costs = [0.0; POOL_MAX];
         for (cost, (region, own_ms)) in costs.iter_mut().zip(&self.pool) {
             let price = &prices[*region];
-            *cost = own_ms + price.ms + if price.load >= price.cap { FULL_MS } else { 0.0 };
+            let space_ms = match price.space {
+                Space::Needed => -SPACE_MS,
+                Space::Available => 0.0,
+                Space::Full => SPACE_MS,
+            };
+            *cost = own_ms + price.ms + space_ms;
         }
         let mut cheapest = (f64::INFINITY, 0);
-        for set in sets {
-            let cost = set.mean_ms + positions_in(set.positions).map(|position| costs[position]).sum::<f64>();
+        for set in self.sets.iter() {
+            let cost = set.cost_ms + positions_in(set.positions).map(|position| costs[position]).sum::<f64>();
             if cost < cheapest.0 {
                 cheapest = (cost, set.positions);
             }

@@ -199,6 +199,22 @@ impl CandidateTopology {
         top
     }
 
+    /// Replaces each of a slot's members that is above its cap by another node of its zone that is below its own.
+    pub(crate) fn relieve(&mut self, members: &mut [u16]) {
+        for position in 0..members.len() {
+            let site = self.member_sites[usize::from(members[position])];
+            if self.sites[site].load <= self.sites[site].cap {
+                continue;
+            }
+            let zone = &self.zones[self.sites[site].zone];
+            let has_space = |node: &CandidateNode| node.load < node.cap && !members.contains(&node.member);
+            let Some(other) = (zone.first..zone.end).find(|other| has_space(&self.sites[*other])) else { continue };
+            self.sites[site].load -= 1;
+            self.assign(other);
+            members[position] = self.sites[other].member;
+        }
+    }
+
     /// Assigns one more slot to the node.
     pub(crate) fn assign(&mut self, site: usize) {
         let site = &mut self.sites[site];

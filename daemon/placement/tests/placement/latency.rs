@@ -74,6 +74,28 @@ fn p3_nine_regions_reach_their_targets_within_the_load_cap() {
 }
 
 #[test]
+fn p3_a_continent_of_small_nodes_gets_as_many_slots_as_their_caps_allow() {
+    let round_trips = sample_regions::round_trips(9);
+    for (goal, continent) in [(Goal::FirstRead, ASIA_PACIFIC), (Goal::Majority, EUROPE)] {
+        let mut candidates = nine(1, 0);
+        let mut small_nodes = Vec::new();
+        for candidate in candidates.iter_mut().filter(|candidate| continent.contains(&candidate.region.as_str())) {
+            candidate.capacity = Capacity::new(10).expect("in range");
+            small_nodes.push(candidate.node);
+        }
+        let plain = TableInputs::new(&candidates, 3, goal, &RoundTrips::default()).first_table();
+        let by_capacity: usize = small_nodes.iter().map(|node| plain.slots_of(*node).count()).sum();
+        let inputs = TableInputs::new(&candidates, 3, goal, &round_trips);
+        for table in [inputs.first_table(), inputs.rebalanced(&plain)] {
+            let held: usize = small_nodes.iter().map(|node| table.slots_of(*node).count()).sum();
+            let ratio = held as f64 / by_capacity as f64;
+            assert!((1.15..1.35).contains(&ratio), "{goal:?}: {held} slots, and {by_capacity} by capacity alone");
+            assert_eq!(inputs.improved(&table), None, "{goal:?}");
+        }
+    }
+}
+
+#[test]
 fn p3_regions_that_join_one_by_one_reach_the_same_targets() {
     let round_trips = sample_regions::round_trips(9);
     for first in [0, 4, 8] {
