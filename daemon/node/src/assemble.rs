@@ -126,6 +126,7 @@ pub(crate) fn assemble(
         leaving: AtomicU64::new(departure.expects_removal().into()), is_removed: AtomicBool::new(false), cluster, me, options,
         is_out_of_cluster: Arc::clone(&rollbacks.is_out_of_cluster), environment,
         format: Arc::clone(&formats.format), lookups: NamespaceLookups::default(), home: HomeState::new(), relays: RelayState::default(),
+        forward_targets: Arc::clone(&strong.forward_targets),
         runtime: tokio::runtime::Handle::current(), mesh, council, clock, traffic, flushes);
     // An earlier run cannot have promised a watermark beyond its last timestamp.
     let watermarks = part!(MemberWatermarks uses local; owns horizon: Mutex::new(Horizon::default()), heard_from_all: AtomicU64::new(0),

@@ -373,7 +373,7 @@ pub enum Mutation {
     KeepOutdatedParts,
     /// R13: a message is delivered as soon as it arrives.
     MessageBeforeWrites,
-    /// Q20: proposals and transactions are forwarded to a peer that has announced its stop.
+    /// Q20: writes are forwarded to a peer that has announced its stop.
     ForwardToStoppingPeer,
     /// C9: uses are reported no more often while slots move.
     SlowUsesInMove,

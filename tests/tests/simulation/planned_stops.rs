@@ -1,4 +1,4 @@
-//! Clients of strong keys get no unknown outcome from contention (Q10) or from the planned stop of another daemon (Q20).
+//! Clients get no unknown outcome from contention for strong keys (Q10), or from the planned stop of another daemon (Q20).
 
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use tests::scenario::{Scenario, pause, play};
 use tokio::time::Instant;
 
 use super::redis_scenarios::{DAEMONS, plan};
+use super::strong_policies::{EU, apply_and_settle, nine_daemons};
 
 /// Conditional writes of shared keys, which go to the slots' owners.
 const WRITES: &[&str] = &["SET lock# held NX", "LPUSH queue# job", "DEL lock#", "RPOP queue#"];
@@ -70,4 +71,62 @@ fn q20_a_write_gets_its_result_when_the_owner_of_its_slot_stops() {
 #[test]
 fn q20_a_transaction_gets_its_result_when_its_arbiter_stops() {
     assert_stops_are_invisible(TRANSACTIONS, 1);
+}
+
+/// Restarts each European daemon in turn while 20 clients call `write` in a loop, with another European daemon and a new key. Returns the
+/// statuses that are not `expected`.
+async fn failures_while_europe_restarts(s: &Scenario, expected: &[u16], write: impl AsyncFn(usize, String) -> u16) -> Vec<u16> {
+    let mut statuses = Vec::new();
+    for stopped in EU {
+        pause(5_000).await;
+        let neighbour = EU.into_iter().find(|daemon| *daemon != stopped).expect("three daemons");
+        let until = Instant::now() + Duration::from_secs(3);
+        let client = async |number: u64| {
+            pause(number * 4).await;
+            let mut statuses = Vec::new();
+            while Instant::now() < until {
+                statuses.push(write(neighbour, format!("{stopped}-{number}-{}", statuses.len())).await);
+            }
+            statuses
+        };
+        let stop = async {
+            pause(1_000).await;
+            s.stop(stopped).await;
+        };
+        statuses.extend(join(join_all((0..20).map(client)), stop).await.0.concat());
+        s.restart(stopped, true).await;
+        s.settle(9).await;
+    }
+    statuses.retain(|status| !expected.contains(status));
+    statuses
+}
+
+#[test]
+fn q20_a_relayed_write_gets_its_result_when_the_daemon_inside_stops() {
+    let file = "[[namespace]]\nname = \"people\"\nmode = \"eventual\"\nregions = [\"eu-west\"]\nstay_in_regions = true";
+    let failures = |mutation| {
+        nine_daemons(mutation, async move |s| {
+            apply_and_settle(&s, file).await;
+            failures_while_europe_restarts(&s, &[204], async |_, key| s.put(0, &format!("people/{key}"), "v").await).await
+        })
+    };
+    assert_eq!(failures(None), [0; 0]);
+    assert!(failures(Some(Mutation::ForwardToStoppingPeer)).contains(&504));
+}
+
+/// The put comes from another region than the miss, so that it is in flight for longer. A fill whose token has ended gets 412.
+#[test]
+fn q20_a_fill_gets_its_result_when_its_coordinator_stops() {
+    let failures = |mutation| {
+        nine_daemons(mutation, async |s| {
+            let fill = async |neighbour: usize, key: String| {
+                let key = format!("cache/{key}");
+                let token = s.fill_token(neighbour, &key).await;
+                s.put_with(0, &key, &[("isochrone-fill", &token)], "v").await
+            };
+            failures_while_europe_restarts(&s, &[204, 412], fill).await
+        })
+    };
+    assert_eq!(failures(None), [0; 0]);
+    assert!(failures(Some(Mutation::ForwardToStoppingPeer)).contains(&504));
 }

@@ -45,7 +45,7 @@ impl FillService {
             _ => &self.local.me.region,
         };
         let is_candidate =
-            |node: &NodeId| view.members.get(node).is_some_and(|member| member.region == *region) && self.local.is_reachable(*node);
+            |node: &NodeId| view.members.get(node).is_some_and(|member| member.region == *region) && self.local.can_relay_to(*node);
         let rank = |node: &NodeId| xxh3_64_with_seed(&node.0.to_le_bytes(), slot.number().into());
         view.replicas(ns, slot)
             .read

@@ -74,6 +74,7 @@ pub(crate) struct LocalNode {
     pub(crate) lookups: super::lookups::NamespaceLookups,
     pub(crate) home: HomeState,
     pub(crate) relays: super::relay::RelayState,
+    pub(crate) forward_targets: Arc<super::forward_targets::ForwardTargets>,
 }
 
 impl LocalNode {

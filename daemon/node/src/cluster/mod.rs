@@ -7,6 +7,7 @@ pub(crate) mod emulate;
 pub(crate) mod flushes;
 pub(crate) mod followed_traffic;
 pub(crate) mod format;
+pub(crate) mod forward_targets;
 pub(crate) mod home_state;
 pub(crate) mod identity;
 pub(crate) mod invalidations;

@@ -91,6 +91,9 @@ impl LocalNode {
     ) -> Result<(T, RelayStream), Refusal> {
         let mut last = Refusal::NoReplica { detail: "the namespace stays in its regions, and no daemon there responds".into() };
         for node in request.daemon.map_or_else(|| self.inside_daemons(&request.namespaces), |daemon| vec![daemon]) {
+            let Some(ticket) = self.forward_targets.ticket(node) else { continue };
+            // A peer need not delay its stop for a read, which can go to the next daemon.
+            let _ticket = request.may_write.then_some(ticket);
             let Ok(Ok(channel)) = timeout_at(request.deadline, self.mesh.open(node, request.service, class)).await else { continue };
             let (mut requests, mut responses) = channel.split();
             let exchange = async {
@@ -124,11 +127,16 @@ impl LocalNode {
         Err(last)
     }
 
+    /// Whether a daemon is reachable, and is not about to stop.
+    pub(crate) fn can_relay_to(&self, node: NodeId) -> bool {
+        self.is_reachable(node) && !self.forward_targets.is_stopping(node)
+    }
+
     /// The reachable daemons inside the regions of all these namespaces, in the order in which to try them.
     pub(crate) fn inside_daemons(&self, namespaces: &[Namespace]) -> Vec<NodeId> {
         let view = self.view.load();
         let inside = view.members.values().filter(|member| view.is_inside(member, namespaces)).map(|member| member.node);
-        let mut ranked = self.mesh.rank(&Vec::from_iter(inside.filter(|node| *node != self.id() && self.is_reachable(*node))));
+        let mut ranked = self.mesh.rank(&Vec::from_iter(inside.filter(|node| *node != self.id() && self.can_relay_to(*node))));
 
         let peers = self.mesh.peers();
         let round_trip = |node: NodeId| peers.get(node).and_then(|peer| peer.round_trip).unwrap_or_default();

@@ -1,7 +1,7 @@
 //! Moves a region's commands between a home and the replicas that stand in for it, so that no client sees an older state (C3).
 //!
 //! ```text
-//!   stop    pause ──> the other replicas catch up ──> Leave: the peers finish their batches and strong writes (Q20), and go elsewhere
+//!   stop    pause ──> the other replicas catch up ──> Leave: the peers finish their batches and other writes (Q20), and go elsewhere
 //!   start   catch up ──> pause ──> Return: the neighbours finish their batches elsewhere ──> catch up again ──> serve
 //! ```
 //!
@@ -248,7 +248,7 @@ impl RedisPath {
             HandOverStep::Clock => wire::encode(&self.local.stamps.last()),
             HandOverStep::CatchUp => wire::encode(&self.catch_up(self.connected_peers(), deadline).await),
             HandOverStep::Leave => {
-                tokio::join!(biased; self.state.away.switch(from, true, deadline), self.strong_path.strong.drain_forwards(from, deadline));
+                tokio::join!(biased; self.state.away.switch(from, true, deadline), self.local.forward_targets.drain(from, deadline));
                 wire::encode(&())
             }
             HandOverStep::Return => {

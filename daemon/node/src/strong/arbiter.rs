@@ -131,7 +131,7 @@ impl StrongPath {
 
     /// Sends a transaction to the arbiter. Without a response, the error says whether the arbiter may have run it.
     async fn call_arbiter(&self, arbiter: NodeId, request: &TransactionRequest, until: Instant) -> Result<ArbiterResponse, bool> {
-        let _ticket = self.strong.forward_ticket(arbiter).ok_or(false)?;
+        let _ticket = self.strong.forward_targets.ticket(arbiter).ok_or(false)?;
         let (body, deadline) = (wire::encode(request), until.saturating_duration_since(Instant::now()));
         let call = Call { service: wire::ARBITER, class: Traffic::Foreground, deadline, body, retries: false };
         let mut changed = self.local.mesh.changed();

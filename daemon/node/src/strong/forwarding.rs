@@ -16,13 +16,13 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::QuorumEngine;
-use super::forward_targets::ForwardTicket;
 use super::in_flight::Waiter;
 use super::links::{BULK_BYTES, LinkMessage, QuorumLink};
 use super::operate::{FinishedOperation, ProposalOutcome, StrongRequest};
 use super::outbox::LinkOutbox;
 use super::write_patterns::WritePattern;
 use crate::cluster::format::OUTBID_OWNERS;
+use crate::cluster::forward_targets::ForwardTicket;
 use crate::strong::path::StrongPath;
 use crate::wire;
 
@@ -284,9 +284,14 @@ impl QuorumEngine {
         self.cancel_where(|waiter| matches!(waiter, Waiter::Peer(remote) if Arc::ptr_eq(&remote.channel.outbox, outbox)));
     }
 
+    /// Whether a daemon can be a slot's owner or an arbiter: it is reachable, and is not about to stop.
+    pub(super) fn can_forward_to(&self, node: NodeId) -> bool {
+        !self.forward_targets.is_stopping(node) && self.round_trip_micros(node).is_some()
+    }
+
     /// Sends a proposal to another daemon. Returns `None` if it could not be sent, in which case nothing has happened.
     fn send_proposal(&self, to: NodeId, key: &KeyName, proposal: &Proposal, until: Instant) -> Option<PendingForward> {
-        let ticket = self.forward_ticket(to)?;
+        let ticket = self.forward_targets.ticket(to)?;
         let number = self.last_operation.fetch_add(1, Ordering::Relaxed);
         // The peer gives up early enough for its response to arrive. Without one, no later rejection would be certain (Q10).
         let round_trip = Duration::from_micros(self.round_trip_micros(to).unwrap_or(0));

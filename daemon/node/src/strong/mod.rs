@@ -24,7 +24,6 @@ mod arbiter;
 mod backup_pause;
 mod configurations;
 mod fences;
-mod forward_targets;
 mod forwarding;
 pub(crate) mod gc;
 mod hints;
@@ -81,6 +80,7 @@ use rand::rngs::StdRng;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use super::cluster::forward_targets::ForwardTargets;
 use super::options::{Environment, Mutation, NodeOptions, StrongOptions, WallClock};
 use configurations::SlotConfigurations;
 use gc::GcBlockers;
@@ -151,7 +151,7 @@ pub(crate) struct QuorumEngine {
     configurations: ArcSwap<SlotConfigurations>,
     links: Mutex<BTreeMap<NodeId, QuorumLinks>>,
     in_flight: OperationsInFlight,
-    forward_targets: forward_targets::ForwardTargets,
+    pub(crate) forward_targets: Arc<ForwardTargets>,
     /// The response channels of movers and collectors, by round.
     response_channels: Mutex<BTreeMap<RoundId, mpsc::UnboundedSender<Answer>>>,
     parked: Mutex<VecDeque<ParkedRequest>>,
@@ -221,6 +221,7 @@ impl QuorumEngine {
         let bounds = for_proposer.bounds;
         let for_acceptor =
             AcceptorOptions { page_keys: strong.page_keys, page_bytes: strong.page_bytes, mutation: options.quorum_mutation() };
+        let forward_targets = Arc::new(ForwardTargets::new(mesh.clone(), options));
         let this = Arc::new(Self {
             me,
             mesh,
@@ -231,7 +232,7 @@ impl QuorumEngine {
             configurations: ArcSwap::default(),
             links: Mutex::default(),
             in_flight: OperationsInFlight::default(),
-            forward_targets: forward_targets::ForwardTargets::default(),
+            forward_targets,
             response_channels: Mutex::default(),
             parked: Mutex::default(),
             pause: backup_pause::AcceptorPause::default(),
