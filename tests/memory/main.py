@@ -57,7 +57,9 @@ class ControlGroup:
 
     def measure(self):
         stats = dict(line.split() for line in (self.path / "memory.stat").read_text().splitlines())
-        self.peak = max(self.peak, int(stats.get("anon") or stats["total_rss"]))
+        used = int(stats.get("anon") or stats["total_rss"])
+        self.peak = max(self.peak, used)
+        return used
 
     def signal(self, number):
         """Returns whether the group has a process."""
@@ -190,8 +192,8 @@ def loads(daemon):
     }
 
 
-def survive(daemon, prefix, entry=None, before_restart=lambda: None):
-    """Clients may be refused, or wait. Two restarts happen meanwhile. The clients use `entry`, if there is one."""
+def survive(daemon, prefix, entry=None, before_restart=lambda: None, restarts=2):
+    """Clients may be refused, or wait. The daemon restarts meanwhile. The clients use `entry`, if there is one."""
     served = Counter()
     is_over = threading.Event()
 
@@ -210,10 +212,10 @@ def survive(daemon, prefix, entry=None, before_restart=lambda: None):
     try:
         for thread in threads:
             thread.start()
-        for _ in range(2):
-            daemon.watch(LOAD_SECONDS / 6)
+        for _ in range(restarts):
+            daemon.watch(LOAD_SECONDS / 3 / restarts)
             before_restart()
-            daemon.watch(LOAD_SECONDS / 6)
+            daemon.watch(LOAD_SECONDS / 3 / restarts)
             daemon.restart()
         daemon.watch(LOAD_SECONDS / 3)
     finally:
@@ -265,6 +267,32 @@ def hold_a_million_keys(daemon):
     assert int(redis("DBSIZE")) == MB, redis("DBSIZE")
     assert all(redis("GET", f"key:{number:012}") == b"%0100d" % number for number in range(0, MB, 97))
     return "all are kept"
+
+
+def fill_tables(daemon):
+    """Clients fill tables that outlive their requests. Unlike cached values, those do not make way for the next process in a restart."""
+    daemon.watch(1)
+    before = daemon.group.measure()
+    for key in range(150):
+        assert daemon.request("http", "PUT", f"/v1/kv/strong/{key}", LARGE)[0] < 300
+    # The store is busy with the last writes for a few seconds.
+    daemon.watch(10)
+    growth_mb = (daemon.group.measure() - before) // MB
+    assert growth_mb < 48, f"strong writes left {growth_mb} MB behind"
+
+    redis = Redis(daemon, 0)
+    digests = [redis("SCRIPT", "LOAD", f"return {number} --".ljust(100_000, "x")) for number in range(50)]
+    assert redis("SCRIPT", "EXISTS", digests[0], digests[-30]) == [b"0", b"1"]
+
+    redis("MSET", "a" * 60_000, 1, "b" * 60_000, 1)
+    cursors = [redis("SCAN", 0, "COUNT", 1)[0] for _ in range(100)]
+    assert redis("SCAN", cursors[-50])[1]
+    try:
+        oldest = redis("SCAN", cursors[0])[0]
+    except ConnectionError as error:
+        oldest = error
+    assert "cursor" in str(oldest), "the oldest cursor is still valid"
+    return f"strong writes left {growth_mb} MB behind"
 
 
 def replicate(daemon):
@@ -325,6 +353,9 @@ CASES = {
     "forwarded-256": (256, forward),
     "http2-256": (256, multiplex),
     "keys-256": (256, hold_a_million_keys),
+    "tables-256": (256, fill_tables),
+    # Several replaced processes are still finishing their responses when the next one starts.
+    "restarts-256": (256, lambda daemon: survive(daemon, "", restarts=8)),
     "stalled-256": (256, stall_at_once),
     **{
         f"{kind or 'mixed'}-{limit}": (limit, lambda daemon, kind=kind: survive(daemon, kind))

@@ -42,6 +42,7 @@ mod service;
 mod settings;
 mod start;
 mod strong;
+mod table_limit;
 mod upgrade;
 mod upkeep;
 mod watch;

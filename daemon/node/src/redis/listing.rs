@@ -26,6 +26,7 @@ use super::router::KeyRouter;
 use super::{BATCH_TIMEOUT, RedisPath, spec_of};
 use crate::cluster::view::ClusterView;
 use crate::eventual::count::CountedKeys;
+use crate::table_limit::table_bytes_max;
 
 /// How many listings of more than [`READ_AHEAD_KEYS`] run at a time.
 pub(super) const LARGE_LISTINGS_MAX: usize = 4;
@@ -122,7 +123,8 @@ impl ScanCursors {
         self.bytes += position.as_bytes().len();
         self.positions.insert(cursor, position);
         self.oldest_first.push_back(cursor);
-        while let Some(oldest) = self.oldest_first.pop_front_if(|_| self.positions.len() > CURSORS_MAX || self.bytes > CURSOR_BYTES_MAX) {
+        let bytes_max = table_bytes_max(CURSOR_BYTES_MAX);
+        while let Some(oldest) = self.oldest_first.pop_front_if(|_| self.positions.len() > CURSORS_MAX || self.bytes > bytes_max) {
             self.bytes -= self.positions.remove(&oldest).map_or(0, |position| position.as_bytes().len());
         }
     }

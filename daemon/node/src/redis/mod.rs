@@ -94,6 +94,7 @@ use crate::eventual::log::OperationLog;
 use crate::eventual::read::ReadPath;
 use crate::eventual::write::WritePath;
 use crate::strong::path::StrongPath;
+use crate::table_limit::table_bytes_max;
 use crate::upgrade::FormatGate;
 use crate::watch::WatchService;
 use crate::wire;
@@ -168,7 +169,7 @@ impl RedisState {
             channels: Channels::with_budget(Arc::clone(&memory)),
             memory,
             refused: Arc::default(),
-            scripts: Arc::new(ScriptCache::new(SCRIPT_CACHE_BYTES)),
+            scripts: Arc::new(ScriptCache::new(table_bytes_max(SCRIPT_CACHE_BYTES))),
             locks: SlotLocks::default(),
             strong_locks: SlotLocks::default(),
             granted: GrantedLocks::default(),

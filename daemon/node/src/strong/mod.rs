@@ -82,6 +82,7 @@ use tokio::time::Instant;
 
 use super::cluster::forward_targets::ForwardTargets;
 use super::options::{Environment, Mutation, NodeOptions, StrongOptions, WallClock};
+use super::table_limit::table_bytes_max;
 use configurations::SlotConfigurations;
 use gc::GcBlockers;
 pub(crate) use gc::collect_garbage;
@@ -547,13 +548,16 @@ fn proposer_options(options: &NodeOptions) -> ProposerOptions {
         line: options.lock_queue,
         ..Bounds::default()
     };
+    let usual = ProposerOptions::default();
     ProposerOptions {
         bounds,
         step_micros: micros(strong.step),
         bytes_per_second_min: strong.bytes_per_second_min,
         queue: strong.queue,
         warm_keys: strong.warm_keys,
+        warm_bytes: table_bytes_max(usual.warm_bytes),
         grant_keys: strong.grant_keys,
-        ..ProposerOptions::default()
+        grant_bytes: table_bytes_max(usual.grant_bytes),
+        ..usual
     }
 }
