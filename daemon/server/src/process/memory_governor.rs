@@ -28,8 +28,9 @@ const FLOOR_SHARE: u64 = 32;
 /// The pause between measurements while the process is quiet or has memory to spare, and otherwise.
 const CALM_PAUSE: Duration = Duration::from_millis(50);
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
-/// The control group's statistics are expensive, and up to two seconds old.
-const GROUP_INTERVAL: Duration = Duration::from_millis(250);
+/// The control group's statistics cost more to read, and the kernel can delay small changes by two seconds. The interval is still short,
+/// because in a restart the other process can grow by 10 MB between two readings.
+const GROUP_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) const USED: &str = "isochrone_memory_used_bytes";
 pub(super) const LIMIT: &str = "isochrone_memory_limit_bytes";

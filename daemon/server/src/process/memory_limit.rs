@@ -30,9 +30,20 @@ pub fn memory_limit_bytes() -> u64 {
 
 /// The memory of all processes under that limit which the kernel cannot reclaim. `None` if no control group sets the limit.
 pub(super) fn group_usage_bytes() -> Option<u64> {
-    let stats = fs::read_to_string(limit().group.as_ref()?.join("memory.stat")).ok()?;
-    let names = if statistic(&stats, "anon").is_some() { ["anon", "shmem", "sock"].as_slice() } else { &["total_rss", "total_shmem"] };
-    Some(names.iter().filter_map(|name| statistic(&stats, name)).sum())
+    unreclaimable_bytes(limit().group.as_ref()?, limit().bytes)
+}
+
+/// It includes the kernel's own memory, which grows with the number of connections.
+fn unreclaimable_bytes(group: &Path, limit_bytes: u64) -> Option<u64> {
+    let stats = fs::read_to_string(group.join("memory.stat")).ok()?;
+    let sum = |names: &[&str]| names.iter().filter_map(|name| statistic(&stats, name)).sum::<u64>();
+    if statistic(&stats, "anon").is_some() {
+        return Some(sum(&["anon", "shmem", "sock", "kernel_stack", "pagetables", "slab_unreclaimable"]));
+    }
+    // Version 1 has one figure for the kernel. It includes cached file names, which are reclaimable and can fill the whole limit.
+    let kernel = fs::read_to_string(group.join("memory.kmem.usage_in_bytes")).unwrap_or_default();
+    let kernel_bytes = kernel.trim().parse::<u64>().unwrap_or(0).min(limit_bytes / 16);
+    Some(sum(&["total_rss", "total_shmem"]) + kernel_bytes)
 }
 
 fn statistic(stats: &str, name: &str) -> Option<u64> {
@@ -69,14 +80,29 @@ fn cgroup_limit(groups: &str, root: &Path) -> Option<MemoryLimit> {
 mod tests {
     use super::*;
 
-    fn limit(groups: &str, files: &[(&str, &str)]) -> Option<u64> {
+    fn folder_with(files: &[(&str, &str)]) -> tempfile::TempDir {
         let root = tempfile::tempdir().expect("a folder");
         for (name, text) in files {
             let path = root.path().join(name);
             fs::create_dir_all(path.parent().expect("it has one")).expect("created");
             fs::write(path, format!("{text}\n")).expect("written");
         }
-        cgroup_limit(groups, root.path()).map(|limit| limit.bytes)
+        root
+    }
+
+    fn limit(groups: &str, files: &[(&str, &str)]) -> Option<u64> {
+        cgroup_limit(groups, folder_with(files).path()).map(|limit| limit.bytes)
+    }
+
+    #[test]
+    fn usage_includes_the_kernel_memory_that_cannot_be_reclaimed() {
+        let usage = |files: &[(&str, &str)]| unreclaimable_bytes(folder_with(files).path(), 1600);
+        let version_2 = "anon 500\nfile 900\nkernel_stack 1\npagetables 2\nslab_reclaimable 90\nslab_unreclaimable 4";
+        assert_eq!(usage(&[("memory.stat", version_2)]), Some(507));
+        let version_1 = ("memory.stat", "total_cache 900\ntotal_rss 500");
+        assert_eq!(usage(&[version_1]), Some(500));
+        assert_eq!(usage(&[version_1, ("memory.kmem.usage_in_bytes", "7")]), Some(507));
+        assert_eq!(usage(&[version_1, ("memory.kmem.usage_in_bytes", "1000")]), Some(600), "most of that is reclaimable");
     }
 
     #[test]
