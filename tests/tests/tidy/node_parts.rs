@@ -4,6 +4,7 @@ use crate::{Split, paths, read, sources};
 
 const NODE: &str = "daemon/node/src/";
 const LADDER: &[&str] = &[
+    "table_limit",
     "options",
     "settings",
     "wire",
