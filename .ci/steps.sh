@@ -8,13 +8,16 @@ export PATH="$HOME/.cargo/bin:$PATH"
 logs=$(mktemp -d)
 touch "$logs/timings"
 declare -A lanes=()
+unfinished=0 # the steps and lanes that this shell is waiting for
 
 # step NAME COMMAND...: runs the command and records its duration.
 step() {
     local name=$1 begin=$SECONDS
     shift
     printf '\n== %s: %s\n' "$name" "$*"
+    unfinished=$((unfinished + 1))
     "$@"
+    unfinished=$((unfinished - 1))
     printf '%6d s  %s\n' $((SECONDS - begin)) "$name" >>"$logs/timings"
 }
 
@@ -29,7 +32,9 @@ start_lane() {
 # Waits for a lane and prints its output. Fails if the lane did.
 finish_lane() {
     local code=0
+    unfinished=$((unfinished + 1))
     wait "${lanes[$1]}" || code=$?
+    unfinished=$((unfinished - 1))
     unset "lanes[$1]"
     cat "$logs/$1"
     return "$code"
@@ -41,7 +46,8 @@ report() {
     printf '\n== timings\n'
     cat "$logs/timings"
     rm -r "$logs"
-    if [ "$code" = 0 ]; then echo "== passed in $SECONDS s"; else echo '== failed'; fi
+    # After a signal, the code is that of the last command that finished.
+    if ((code == 0 && unfinished == 0)); then echo "== passed in $SECONDS s"; else echo '== failed'; fi
 }
 trap report EXIT
 
