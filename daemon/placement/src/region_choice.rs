@@ -6,7 +6,8 @@
 //!   cost = mean latency + a little for each step down the ranking + a little for each replica that moves + the regions' prices
 //! ```
 //!
-//! Two much larger costs come first: that of a region at its load cap, and below it that of a large continent without a replica.
+//! Two much larger costs come first. The larger one keeps regions within their load caps: it avoids a full region, and prefers one whose
+//! space the remaining slots cannot do without. The smaller one is that of a large continent without a replica.
 //!
 //! A region's price rises with each slot that it gets, and falls with each that it does not get, so that its load settles within its
 //! bounds. The prices are the dual variables of the linear program, found by subgradient steps (Neely 2010, "Stochastic Network
