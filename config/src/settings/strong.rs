@@ -60,14 +60,16 @@ declare_settings! {
         },
         "strong.warm_keys" {
             doc: "The number of recently written keys that this daemon remembers, so that it can write them again in one round trip (rule \
-                  Q8). The least recently written key is evicted first.",
+                  Q8). The least recently written key is evicted first. These keys and their values also take at most 64 MiB, and at most \
+                  1/64 of the memory limit.",
             kind: count(1, 16_777_216),
             with: default("65536"),
             field warm_keys: usize,
         },
         "strong.grant_keys" {
             doc: "The maximum number of keys in a slot for which its owner can get one promise that covers all of them (rule Q18). In a \
-                  larger slot, each key is prepared separately, so its first write takes two round trips.",
+                  larger slot, each key is prepared separately, so its first write takes two round trips. The keys and values of all such \
+                  promises also take at most 64 MiB, and at most 1/64 of the memory limit.",
             kind: count(1, 16_777_216),
             with: default("65536"),
             field grant_keys: usize,
