@@ -1,6 +1,5 @@
 //! Serves one client or admin connection: detects its protocol, and passes its requests to a handler.
 
-use std::convert::Infallible;
 use std::future::Future;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -13,9 +12,10 @@ use futures_util::future::BoxFuture;
 use http::header::{ALT_SVC, CONNECTION, CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
+use hyper::rt::Executor;
 use hyper::server::conn::http2;
 use hyper::service::Service;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use isochrone_http::activity::{Activity, Watched, Working};
 use isochrone_http::fragment::{self, MarkFragments};
 use isochrone_http::guard::{ConnectionDriver, End, Guard};
@@ -83,7 +83,19 @@ where
     }
 }
 
-type Http2Connection<T, H> = http2::Connection<TokioIo<MarkFragments<Watched<T>>>, ConnectionService<H>, TokioExecutor>;
+type Http2Connection<T, H> = http2::Connection<TokioIo<MarkFragments<Watched<T>>>, ConnectionService<H>, StreamSpawner>;
+
+/// Gives each stream a task. A connection that is being shed gets none, because a task would keep its memory until it has run.
+#[derive(Clone)]
+struct StreamSpawner(Arc<Activity>);
+
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamSpawner {
+    fn execute(&self, stream: F) {
+        if !self.0.is_shed() {
+            tokio::spawn(stream);
+        }
+    }
+}
 
 /// hyper's connection as the [`Guard`] sees it.
 struct Http2Driver<'a, T: Transport, H: RequestHandler>(Pin<&'a mut Http2Connection<T, H>>);
@@ -107,7 +119,7 @@ impl<T: Transport, H: RequestHandler> ConnectionDriver for Http2Driver<'_, T, H>
 async fn serve_http2<T: Transport, H: RequestHandler>(io: Watched<T>, shared: &ConnectionShared<H>, guard: &mut Guard) {
     let service =
         ConnectionService { handler: shared.handler.clone(), activity: Arc::clone(&guard.activity), alt_svc: Arc::clone(&shared.alt_svc) };
-    let mut builder = http2::Builder::new(TokioExecutor::new());
+    let mut builder = http2::Builder::new(StreamSpawner(Arc::clone(&guard.activity)));
     let header_bytes = u32::try_from(shared.limits.header_bytes_hard()).unwrap_or(u32::MAX);
     builder.timer(TokioTimer::new()).max_concurrent_streams(shared.limits.h2_streams).max_header_list_size(header_bytes);
     let connection = pin!(builder.serve_connection(TokioIo::new(MarkFragments::new(io, header_bytes)), service));
@@ -142,11 +154,13 @@ struct ConnectionService<H> {
 
 impl<H: RequestHandler> Service<Request<Incoming>> for ConnectionService<H> {
     type Response = Response<ResponseBody>;
-    type Error = Infallible;
+    type Error = h2::Error;
     type Future = ResponseFuture;
 
     fn call(&self, request: Request<Incoming>) -> ResponseFuture {
-        let working = self.activity.work();
+        let Some(working) = self.activity.work_on_stream() else {
+            return ResponseFuture { state: ResponseState::Refused, working: None, alt_svc: None };
+        };
         let state = match host_or_target_error(&request) {
             Some(problem) => {
                 discard(request.into_body());
@@ -182,15 +196,18 @@ struct ResponseFuture {
 enum ResponseState {
     Ready(Option<Response<ResponseBody>>),
     Boxed(BoxFuture<'static, Response<ResponseBody>>),
+    Refused,
 }
 
 impl Future for ResponseFuture {
-    type Output = Result<Response<ResponseBody>, Infallible>;
+    type Output = Result<Response<ResponseBody>, h2::Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut response = match &mut self.state {
             ResponseState::Boxed(pending) => std::task::ready!(pending.as_mut().poll(cx)),
             ResponseState::Ready(response) => response.take().expect("hyper does not poll a completed future"),
+            // hyper resets the stream with this reason.
+            ResponseState::Refused => return Poll::Ready(Err(h2::Reason::REFUSED_STREAM.into())),
         };
         if let Some(working) = self.working.take() {
             response.body_mut().hold(working);

@@ -8,12 +8,14 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use isochrone_ident::MemoryAccount;
 use metrics::Counter;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 use crate::limits::ConnectionLimits;
 use crate::sendfile::CachedFile;
+use crate::stream_limit::{StreamPermit, admit_stream};
 use crate::transport::Transport;
 
 /// Byte counts are added to the metrics in batches of this size, so that a small request touches no shared counter.
@@ -39,6 +41,7 @@ pub struct Activity {
     /// Since when writes to the client have been blocked, or [`NEVER`].
     blocked_ms: AtomicU64,
     is_draining: AtomicBool,
+    is_shed: AtomicBool,
     /// The client has closed its sending side.
     is_eof: AtomicBool,
 }
@@ -66,6 +69,7 @@ impl Activity {
             extra_timeout_ms: AtomicU64::new(0),
             blocked_ms: AtomicU64::new(NEVER),
             is_draining: AtomicBool::new(false),
+            is_shed: AtomicBool::new(false),
             is_eof: AtomicBool::new(false),
         })
     }
@@ -78,9 +82,32 @@ impl Activity {
     /// Records that a request's headers are complete.
     #[inline]
     pub fn work(self: &Arc<Self>) -> Working {
+        self.work_with(StreamPermit::default())
+    }
+
+    /// The same for a stream of HTTP/2. `None` if it has to be refused, because memory is short.
+    #[inline]
+    pub fn work_on_stream(self: &Arc<Self>) -> Option<Working> {
+        let permit = admit_stream(!self.is_working());
+        if permit.is_none() && MemoryAccount::of_process().is_critical() {
+            self.is_shed.store(true, Ordering::Relaxed);
+        }
+        permit.map(|permit| self.work_with(permit))
+    }
+
+    /// Whether the connection has to be closed at once, because a stream was refused while memory was critical. Refusing is not enough
+    /// then: `h2` keeps the tables of a connection's largest burst, about 300 KiB for a hundred streams.
+    #[must_use]
+    #[inline]
+    pub fn is_shed(&self) -> bool {
+        self.is_shed.load(Ordering::Relaxed)
+    }
+
+    #[inline]
+    fn work_with(self: &Arc<Self>, permit: StreamPermit) -> Working {
         self.working.fetch_add(1, Ordering::Relaxed);
         self.header_started_ms.store(NEVER, Ordering::Relaxed);
-        Working(Arc::clone(self))
+        Working { activity: Arc::clone(self), _permit: permit }
     }
 
     /// Records that part of a request's headers has arrived.
@@ -201,13 +228,16 @@ fn millis(duration: Duration) -> u64 {
 
 /// Counts a request as in flight until its response has been sent or dropped.
 #[derive(Debug)]
-pub struct Working(Arc<Activity>);
+pub struct Working {
+    activity: Arc<Activity>,
+    _permit: StreamPermit,
+}
 
 impl Drop for Working {
     fn drop(&mut self) {
-        self.0.sent();
-        if self.0.working.fetch_sub(1, Ordering::Relaxed) == 1 {
-            self.0.extra_timeout_ms.store(0, Ordering::Relaxed);
+        self.activity.sent();
+        if self.activity.working.fetch_sub(1, Ordering::Relaxed) == 1 {
+            self.activity.extra_timeout_ms.store(0, Ordering::Relaxed);
         }
     }
 }

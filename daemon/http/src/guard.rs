@@ -83,7 +83,10 @@ impl Guard {
                         Phase::Aborted => return End::Cut("aborted"),
                     }
                 }
-                result = connection.as_mut() => return End::Done(result),
+                end = poll_fn(|cx| match connection.as_mut().poll(cx) {
+                    Poll::Pending if !C::IS_HTTP1 && self.activity.is_shed() => Poll::Ready(cut("memory")),
+                    polled => polled.map(End::Done),
+                }) => return end,
                 () = look.as_mut() => match self.activity.verdict(&self.limits, C::IS_HTTP1) {
                     Verdict::SlowHeader => return cut("header_slow"),
                     Verdict::Idle if self.activity.is_working() => return cut("client_stalled"),

@@ -16,6 +16,7 @@ pub mod http3;
 pub mod limits;
 pub mod protocol;
 pub mod sendfile;
+mod stream_limit;
 pub mod system_clock;
 pub mod tag_headers;
 pub mod transport;

@@ -10,6 +10,7 @@
 
 mod issuer;
 mod origin;
+mod own_process;
 mod polling;
 mod ports;
 mod reply;
@@ -17,6 +18,7 @@ mod request;
 
 pub use issuer::TokenIssuer;
 pub use origin::Origin;
+pub use own_process::has_own_process;
 pub use polling::{SOON, until, until_async, until_within};
 pub use ports::free_address;
 pub use reply::Reply;

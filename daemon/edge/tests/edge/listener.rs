@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use isochrone_edge::{Auth, ClientListener, EdgeLimits, ListenError, ListenerOptions, Tls};
+use isochrone_ident::MemoryAccount;
+use isochrone_test_origin::has_own_process;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -422,6 +424,27 @@ async fn http2_with_prior_knowledge_works_on_the_same_port() {
         assert_eq!(response.unwrap().status(), 200);
     }
     assert_eq!(listener.drain(TIMEOUT).await.cut, 0, "an HTTP/2 client gets a GOAWAY");
+}
+
+#[tokio::test]
+async fn h5_streams_are_refused_while_memory_is_short_and_then_their_connection_is_closed() {
+    if !has_own_process() {
+        return;
+    }
+    let (listener, model) = start(&EdgeLimits { h2_streams: 1000, ..EdgeLimits::default() });
+    *model.delay.lock().unwrap() = Some(Duration::from_hours(1));
+    let (mut client, connection) = h2::client::handshake(TcpStream::connect(listener.address()).await.unwrap()).await.unwrap();
+    let connection = tokio::spawn(connection);
+    let mut read = || client.send_request(http::Request::get("http://x/v1/kv/data/a").body(()).unwrap(), true).unwrap().0;
+    MemoryAccount::of_process().set_exhausted(true);
+    let _held = Vec::from_iter((0..=512).map(|_| read()));
+    for _ in 0..2 {
+        assert_eq!(timeout(TIMEOUT, read()).await.unwrap().unwrap_err().reason(), Some(h2::Reason::REFUSED_STREAM));
+    }
+
+    MemoryAccount::of_process().set_critical(true);
+    let _refused = read();
+    drop(timeout(TIMEOUT, connection).await.expect("the connection is closed"));
 }
 
 #[tokio::test]

@@ -15,6 +15,7 @@ use super::handler::Http3Handler;
 use super::request;
 use super::transport::{QuicTransport, RequestArrivals};
 use crate::limits::EdgeLimits;
+use crate::stream_limit::admit_stream;
 
 /// The longest header section that is decoded, in bytes as RFC 9114 section 4.2.2 counts them: 33 or more for each header. h3 collects
 /// headers in an `http::HeaderMap`, which panics above 24,576 names, and from 6,554 if their hashes collide. This size holds fewer.
@@ -118,7 +119,8 @@ impl Http3Connection {
     async fn take(&mut self, request: RequestResolver<QuicTransport, Bytes>) {
         // The transport announces every stream just before h3 accepts it.
         let Some(ended) = self.arrivals.take_newest() else { return };
-        self.requests.spawn(request::serve(request, ended, self.quic.clone(), self.server_name.clone(), Arc::clone(&self.shared)));
+        let permit = admit_stream(self.requests.is_empty());
+        self.requests.spawn(request::serve(request, permit, ended, self.quic.clone(), self.server_name.clone(), Arc::clone(&self.shared)));
         if !self.is_used && self.is_draining {
             self.is_used = true;
             self.send_goaway().await;

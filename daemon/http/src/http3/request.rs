@@ -22,6 +22,7 @@ use tokio::time::timeout;
 use super::connection::Http3Shared;
 use super::handler::{Http3Body, Http3BodyError, InterimSender, Peer};
 use super::transport::{QuicReceiver, QuicSender, QuicTransport, ResponseDelivered};
+use crate::stream_limit::StreamPermit;
 
 /// The connection-specific headers of HTTP/1.1. They make a request malformed (RFC 9114 section 4.2), and are removed from a response.
 const CONNECTION_HEADERS: [HeaderName; 5] =
@@ -42,9 +43,11 @@ const DISCARD_BYTES_MAX: usize = 1 << 30;
 const DISCARD_TIME_MAX: Duration = Duration::from_mins(10);
 const DISCARD_PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// Serves one request. Returns when the client has the whole response, cancels the request, or stalls.
+/// Serves one request. Returns when the client has the whole response, cancels the request, or stalls. Without a permit it rejects the
+/// request.
 pub(super) async fn serve(
     resolver: RequestResolver<QuicTransport, Bytes>,
+    permit: Option<StreamPermit>,
     mut ended: ResponseDelivered,
     quic: quinn::Connection,
     server_name: Option<Arc<str>>,
@@ -57,6 +60,9 @@ pub(super) async fn serve(
         Err(_) => return refused("header_slow"),
     };
     let (mut sender, receiver) = stream.split();
+    if permit.is_none() {
+        return sender.stop_stream(Code::H3_REQUEST_REJECTED);
+    }
     let (unread, rest) = oneshot::channel();
     let exchange = async {
         let Some(length) = length_of(request.headers()) else {

@@ -4,8 +4,10 @@ use std::assert_matches;
 use std::time::Duration;
 
 use bytes::Bytes;
+use h3::error::{Code, StreamError};
 use isochrone_edge::EdgeLimits;
-use isochrone_test_origin::until_async;
+use isochrone_ident::MemoryAccount;
+use isochrone_test_origin::{has_own_process, until_async};
 use tokio::time::timeout;
 
 use crate::http3::client::{Client, delayed_relay, endpoint};
@@ -37,8 +39,34 @@ async fn concurrent_requests_per_connection_are_limited() {
     let next = client.get("/v1/kv/data/a");
     tokio::pin!(next);
     assert!(timeout(Duration::from_millis(300), &mut next).await.is_err(), "it waits");
-    held.pop().unwrap().stop_sending(h3::error::Code::H3_REQUEST_CANCELLED);
+    held.pop().unwrap().stop_sending(Code::H3_REQUEST_CANCELLED);
     assert_eq!(timeout(TIMEOUT, next).await.unwrap().status, 404, "a stream is free again");
+}
+
+#[tokio::test]
+async fn h5_concurrent_requests_are_limited_while_memory_is_short() {
+    if !has_own_process() {
+        return;
+    }
+    let server = Server::with(EdgeLimits { h2_streams: 1000, ..EdgeLimits::default() });
+    let (greedy, other) = (Client::connect(&server).await, Client::connect(&server).await);
+    MemoryAccount::of_process().set_exhausted(true);
+    let mut held = Vec::new();
+    for _ in 0..=512 {
+        let mut stream = greedy.begin("GET", "/v1/kv/data/never", &[]).await.unwrap();
+        stream.finish().await.unwrap();
+        held.push(stream);
+    }
+    server.until_in_flight(held.len()).await;
+    let refused = greedy.try_send("PUT", "/v1/kv/data/a", &[], "x".into()).await;
+    assert_matches!(refused, Err(StreamError::RemoteTerminate { code, .. }) if code == Code::H3_REQUEST_REJECTED);
+    assert_eq!(other.get("/v1/kv/data/a").await.status, 404, "a connection's only request is served, and the write had no effect");
+
+    for mut stream in held.drain(1..) {
+        stream.stop_sending(Code::H3_REQUEST_CANCELLED);
+    }
+    server.until_in_flight(1).await;
+    assert_eq!(greedy.get("/v1/kv/data/a").await.status, 404, "requests that have ended make way");
 }
 
 #[tokio::test]
@@ -63,10 +91,10 @@ async fn a_client_that_stops_reading_gets_a_stream_reset() {
     tokio::time::sleep(Duration::from_millis(1500)).await;
     let rest = async {
         while let Some(_data) = stream.recv_data().await? {}
-        Ok::<(), h3::error::StreamError>(())
+        Ok::<(), StreamError>(())
     };
     let end = timeout(TIMEOUT, rest).await.expect("an end");
-    assert_matches!(end, Err(h3::error::StreamError::RemoteTerminate { .. }), "half a value does not pass for a whole one: {end:?}");
+    assert_matches!(end, Err(StreamError::RemoteTerminate { .. }), "half a value does not pass for a whole one: {end:?}");
 }
 
 #[tokio::test]

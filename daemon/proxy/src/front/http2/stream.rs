@@ -48,8 +48,8 @@ struct ProtocolChange {
 }
 
 /// Serves one request. Ends when the whole response is queued on the connection, or the client has cancelled.
-pub(super) async fn serve(session: Arc<ClientConnection>, request: Request<RecvStream>, respond: SendResponse<Bytes>) {
-    let working = session.activity.work();
+pub(super) async fn serve(session: Arc<ClientConnection>, request: Request<RecvStream>, mut respond: SendResponse<Bytes>) {
+    let Some(working) = session.activity.work_on_stream() else { return respond.send_reset(Reason::REFUSED_STREAM) };
     let is_head = *request.method() == Method::HEAD;
     let reply = Arc::new(Http2Reply::new(respond));
     let mut in_flight = None;

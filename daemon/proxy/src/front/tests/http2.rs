@@ -8,6 +8,8 @@ use h2::ext::Protocol;
 use h2::{Reason, RecvStream};
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 use isochrone_http::activity::Activity;
+use isochrone_ident::MemoryAccount;
+use isochrone_test_origin::has_own_process;
 use std::future::poll_fn;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -44,6 +46,26 @@ async fn many_requests_are_served_concurrently() {
     }
     stub.permit();
     assert_eq!(waiting.await.text(), "waited");
+}
+
+#[tokio::test]
+async fn h5_streams_are_refused_while_memory_is_short_and_then_their_connection_is_closed() {
+    if !has_own_process() {
+        return;
+    }
+    let limits = FrontLimits { http2_streams: 1000, ..options().limits };
+    let (listener, stub) = start_with(ProxyListenerOptions { limits, ..options() });
+    let (mut greedy, other) = (connect_http2(&listener).await, connect_http2(&listener).await);
+    MemoryAccount::of_process().set_exhausted(true);
+    let held = Vec::from_iter((0..=512).map(|_| start_get(&mut greedy, "/wait")));
+    assert_eq!(start_get(&mut greedy, "/a").await.expect_err("one too many").reason(), Some(Reason::REFUSED_STREAM));
+    stub.until_working(held.len()).await;
+
+    MemoryAccount::of_process().set_critical(true);
+    assert_eq!(other.get("/a").await.status, StatusCode::OK, "a connection's only request is served");
+    assert!(start_get(&mut greedy, "/a").await.is_err());
+    stub.until_working(0).await;
+    assert!(join_all(held).await.iter().all(Result::is_err));
 }
 
 #[tokio::test]
