@@ -6,7 +6,6 @@ import itertools
 import json
 import os
 import random
-import re
 import signal
 import socket
 import subprocess
@@ -23,6 +22,7 @@ BINARY = str(Path(sys.argv[1]).resolve())
 MB = 1_000_000
 LARGE = os.urandom(MB)
 LOAD_SECONDS = 45
+RESTART_BYTES = 32 << 20
 DATABASES = '[[redis_database]]\nnumber = 0\nnamespace = "cache"\n[[redis_database]]\nnumber = 1\nnamespace = "data"\n'
 
 
@@ -53,6 +53,7 @@ class ControlGroup:
         with contextlib.suppress(OSError):
             (self.path / ("memory.swappiness" if own else "memory.swap.max")).write_text("0")
         self.events = self.path / ("memory.oom_control" if own else "memory.events")
+        self.limit = limit
         self.peak = 0
 
     def measure(self):
@@ -295,6 +296,25 @@ def fill_tables(daemon):
     return f"strong writes left {growth_mb} MB behind"
 
 
+def restart_without_memory(daemon):
+    """Another process leaves too little for a new one, as replaced ones with slow clients can. A restart waits, and then gives up."""
+    daemon.watch(1)
+    size = daemon.group.limit - daemon.group.measure() - RESTART_BYTES * 3 // 4
+    hold = f"dd if=/dev/zero bs={size} count=1 iflag=fullblock"
+    # It blocks with a full buffer, because nothing reads the pipe.
+    with subprocess.Popen(["sh", "-c", f"echo $$ > {daemon.group.path}/cgroup.procs; exec {hold}"], stdout=subprocess.PIPE) as other:
+        other.stdout.read(1)
+        command = [BINARY, "restart", "--data-dir", "data"]
+        refused = subprocess.run(command, cwd=daemon.directory, check=False, capture_output=True, text=True)
+        assert refused.returncode and "needs 32 MiB of memory" in refused.stderr, refused
+        assert Redis(daemon, 1)("SET", "key", "kept") == b"OK"
+        threading.Timer(3, other.kill).start()
+        daemon.restart()
+    daemon.watch(1)
+    assert Redis(daemon, 1)("GET", "key") == b"kept"
+    return " ".join(refused.stderr.split())
+
+
 def replicate(daemon):
     """Larger daemons write, and this one falls behind twice. There are more regions than replicas, and its own has two daemons."""
 
@@ -334,28 +354,48 @@ def forward(daemon):
         neighbour.process.wait()
 
 
-def multiplex(daemon):
-    """10,000 streams of HTTP/2 over TLS each request another large response, through small windows."""
-    urls = daemon.directory / "urls"
-    urls.write_text("".join(f"https://127.0.0.1:{daemon.ports['proxy']}/{MB}/{number}\n" for number in range(10_000)))
-    command = ["h2load", "--duration=30", "--clients=100", "--max-concurrent-streams=100", "-w14", "-W16", f"--input-file={urls}"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as load:
-        daemon.watch(15)
-        daemon.restart()
-        daemon.watch(17)
-        served = int(re.search(r"status codes: (\d+) 2xx", load.communicate()[0])[1])
+def multiplex(daemon, urls, clients):
+    """Every 5 s more clients of HTTP/2 arrive. Each requests 100 large responses at once, through small windows."""
+    (daemon.directory / "urls").write_text("\n".join(urls))
+    command = ["h2load", f"--clients={clients}", "--max-concurrent-streams=100", "-w14", "-W16", "--input-file=urls", "--duration=60"]
+    waves = []
+    try:
+        for wave in range(6):
+            waves.append(subprocess.Popen([*command, f"--log-file={wave}.requests"], cwd=daemon.directory, stdout=subprocess.DEVNULL))
+            daemon.watch(2)
+            if wave == 3:
+                assert daemon.group.peak + RESTART_BYTES < daemon.group.limit, "no memory was kept for a restart"
+                daemon.restart()
+            daemon.watch(3)
+    finally:
+        # h2load can outlast its duration, so it is not waited for.
+        for process in waves:
+            process.kill()
+            process.wait()
+    served = sum(log.read_text().count("\t200\t") for log in daemon.directory.glob("*.requests"))
     assert served
     return f"{served} were served"
+
+
+def multiplex_pages(daemon):
+    return multiplex(daemon, [f"https://127.0.0.1:{daemon.ports['proxy']}/{MB}/{number}" for number in range(10_000)], 100)
+
+
+def multiplex_values(daemon):
+    assert daemon.request("http", "PUT", "/v1/kv/cache/large", LARGE)[0] < 300
+    return multiplex(daemon, [f"http://127.0.0.1:{daemon.ports['http']}/v1/kv/cache/large"], 900)
 
 
 CASES = {
     "replica-256": (256, replicate),
     "forwarded-256": (256, forward),
-    "http2-256": (256, multiplex),
+    "http2-256": (256, multiplex_pages),
+    "api-http2-256": (256, multiplex_values),
     "keys-256": (256, hold_a_million_keys),
     "tables-256": (256, fill_tables),
     # Several replaced processes are still finishing their responses when the next one starts.
     "restarts-256": (256, lambda daemon: survive(daemon, "", restarts=8)),
+    "no-restart-256": (256, restart_without_memory),
     "stalled-256": (256, stall_at_once),
     **{
         f"{kind or 'mixed'}-{limit}": (limit, lambda daemon, kind=kind: survive(daemon, kind))
@@ -382,7 +422,7 @@ def main():
         # Files on a tmpfs would count as memory.
         with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
             try:
-                settings = {"proxy.to": f"http://127.0.0.1:{origin.server_port}"} | (certify(directory) if case is multiplex else {})
+                settings = {"proxy.to": f"http://127.0.0.1:{origin.server_port}"} | (certify(directory) if case is multiplex_pages else {})
                 result = case(Daemon(Path(directory), group, settings))
                 print(f"ok {name}: anonymous memory reached {group.peak // MB} MB; {result}")
             except BaseException:

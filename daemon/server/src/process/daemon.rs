@@ -27,7 +27,7 @@ use super::api_certificates::{keep_renewed, watch_certificates};
 use super::api_listeners::ApiListeners;
 use super::handover::{Caller, HandoverListener, HandoverStep, Predecessor, ReplacedProcess, RunningProcess, Successor};
 use super::live_settings::LiveSettings;
-use super::memory_governor::MemoryGovernor;
+use super::memory_governor::{MemoryGovernor, wait_for_restart_memory};
 use super::node_start::{StoredNode, check_peer_files, finish_start_over, peer_files, start_node};
 use super::peer_socket::PeerSockets;
 use super::recorder::RecordedMetrics;
@@ -172,6 +172,7 @@ async fn prepare(settings: &NodeSettings, may_take_over: bool) -> anyhow::Result
     let mut held_ports = sockets.close_unused(settings);
     if let Some(predecessor) = &predecessor {
         check_peer_files(settings, peer_files(settings)?)?;
+        wait_for_restart_memory().await?;
         if !predecessor.offers_peer_port() {
             held_ports.push(settings.peer.listen.port());
         }

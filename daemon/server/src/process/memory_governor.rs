@@ -1,7 +1,7 @@
 //! Measures the process's memory, and gives cached values what is left (H5).
 //!
 //! Measuring covers what no budget counts: connections, the allocator's fragmentation, and other processes under the same limit, such as the
-//! one that a restart replaces.
+//! one that a restart replaces. Some memory is kept for the next process, because responses in transit do not make way for it.
 
 use std::fs::File;
 use std::io;
@@ -9,14 +9,19 @@ use std::os::unix::fs::FileExt;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use anyhow::ensure;
 use isochrone_ident::MemoryAccount;
 use isochrone_store::Store;
 use isochrone_store::internal::ReplicaStore;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use super::memory_limit::group_usage_bytes;
+use super::memory_limit::{group_usage_bytes, memory_limit_bytes};
 use crate::sites::ProxiedSites;
 
+/// What a new process needs before it has keys or clients. The percentages below are of the limit without this.
+const RESTART_BYTES: u64 = 32 << 20;
+/// How long a new process waits for that memory. The old one allows 30 s for all preparations.
+const RESTART_WAIT: Duration = Duration::from_secs(10);
 /// Cached values fill the memory up to here. The rest takes a burst until they have made way, and holds the program's code.
 const TARGET_PERCENT: u64 = 70;
 /// Above this, less is lent to buffers, and new connections wait.
@@ -54,7 +59,7 @@ impl MemoryGovernor {
 fn govern(store: &Store, sites: Option<&ProxiedSites>, stopped: &mpsc::Receiver<()>) {
     let Ok(status) = File::open("/proc/self/status") else { return };
     let account = MemoryAccount::of_process();
-    let limit = account.limit_bytes();
+    let limit = account.limit_bytes().saturating_sub(RESTART_BYTES);
     let gauges = [USED, BORROWED].map(|name| metrics::gauge!(name));
     metrics::gauge!(LIMIT).set(limit as f64);
     let mut others = 0;
@@ -86,6 +91,27 @@ fn govern(store: &Store, sites: Option<&ProxiedSites>, stopped: &mpsc::Receiver<
     }
     account.set_exhausted(false);
     account.set_critical(false);
+}
+
+/// Holds a new process back until it fits beside the one that it replaces. Otherwise the kernel would kill the larger of the two.
+pub(super) async fn wait_for_restart_memory() -> anyhow::Result<()> {
+    let Ok(status) = File::open("/proc/self/status") else { return Ok(()) };
+    let deadline = Instant::now() + RESTART_WAIT;
+    while let Some((group, own)) = group_usage_bytes().zip(anonymous_bytes(&status)) {
+        let free = memory_limit_bytes().saturating_sub(group.saturating_sub(own));
+        if free >= RESTART_BYTES {
+            break;
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "a new process needs {} MiB of memory, and the control group has {} MiB free; try again under less load, or stop and start the \
+             daemon",
+            RESTART_BYTES >> 20,
+            free >> 20,
+        );
+        sleep(GROUP_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// The resident memory that is not backed by a file (`proc_pid_status(5)`).

@@ -172,7 +172,10 @@ pub fn describe_metrics() {
     metrics::describe_gauge!(CERTIFICATE_EXPIRY, "When the certificate in a listener's file expires, in seconds since 1970");
     metrics::describe_counter!("isochrone_trace_spans_total", "Spans sent to the collector, by whether it accepted them");
     metrics::describe_gauge!(memory_governor::USED, "Memory that the kernel cannot reclaim, of this daemon and of others under its limit");
-    metrics::describe_gauge!(memory_governor::LIMIT, "The memory of the machine, or the limit of the daemon's control group");
+    metrics::describe_gauge!(
+        memory_governor::LIMIT,
+        "The memory of the machine or of the daemon's control group, less 32 MiB for a restart"
+    );
     metrics::describe_gauge!(memory_governor::BORROWED, "Memory of requests, replies and loaded keys, of HTTP and Redis clients together");
     scrape::describe();
     crate::survey::renewal::describe();
