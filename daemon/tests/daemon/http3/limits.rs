@@ -49,7 +49,8 @@ async fn h5_concurrent_requests_are_limited_while_memory_is_short() {
         return;
     }
     let server = Server::with(EdgeLimits { h2_streams: 1000, ..EdgeLimits::default() });
-    let (greedy, other) = (Client::connect(&server).await, Client::connect(&server).await);
+    let greedy = Client::connect(&server).await;
+    let other = Client::connect(&server).await;
     MemoryAccount::of_process().set_exhausted(true);
     let mut held = Vec::new();
     for _ in 0..=512 {

@@ -55,7 +55,8 @@ async fn h5_streams_are_refused_while_memory_is_short_and_then_their_connection_
     }
     let limits = FrontLimits { http2_streams: 1000, ..options().limits };
     let (listener, stub) = start_with(ProxyListenerOptions { limits, ..options() });
-    let (mut greedy, other) = (connect_http2(&listener).await, connect_http2(&listener).await);
+    let mut greedy = connect_http2(&listener).await;
+    let other = connect_http2(&listener).await;
     MemoryAccount::of_process().set_exhausted(true);
     let held = Vec::from_iter((0..=512).map(|_| start_get(&mut greedy, "/wait")));
     assert_eq!(start_get(&mut greedy, "/a").await.expect_err("one too many").reason(), Some(Reason::REFUSED_STREAM));
