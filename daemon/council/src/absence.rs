@@ -126,7 +126,7 @@ fn is_last_copy(class: &ClassPlacement, slot: Slot, count: usize, node: NodeId, 
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)] // a panic is how a test reports failure
-mod tests {
+pub(crate) mod tests {
     use std::assert_matches;
 
     use isochrone_ident::{ClusterName, Epoch, Incarnation, Region, StoreId};
@@ -172,7 +172,7 @@ mod tests {
     }
 
     /// A stable cluster of nodes 1 to `count`, with `width` replicas per slot.
-    fn cluster(count: u128, width: u8) -> ClusterState {
+    pub(crate) fn cluster(count: u128, width: u8) -> ClusterState {
         let name = ClusterName::new("c").unwrap();
         let mut state = ClusterState::new(name.clone());
         let tables = Box::new(first_tables([&member(1)], width));

@@ -1,4 +1,6 @@
 //! Computes the tables of the next epoch (P2, P3, P7). The leader, a drain and a plan all use this, so a plan shows what will happen.
+//!
+//! A table takes tens of milliseconds, and a cluster may have 34. So each is computed in [`run_long`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::command::{Command, Member, Tables};
 use crate::log_entry::{EpochTables, LogCommand};
+use crate::long_work::run_long;
 use crate::options::Observations;
 use crate::state::ClusterState;
 
@@ -102,11 +105,11 @@ impl<'a> NextTables<'a> {
     }
 
     fn next_of(&self, inputs: &TableInputs<'_>, placed: Option<&SlotTable>, current: Option<&SlotTable>) -> SlotTable {
-        match placed {
+        run_long(|| match placed {
             Some(placed) if self.is_removal => inputs.repaired(placed),
             Some(placed) => inputs.rebalanced(placed),
             None => current.map_or_else(|| inputs.first_table(), |current| inputs.rebalanced(current)),
-        }
+        })
     }
 
     /// The newest table that was computed for a policy.
@@ -134,7 +137,7 @@ impl<'a> NextTables<'a> {
     pub(crate) fn improved(&self) -> Option<EpochTables> {
         let mut is_improved = false;
         let mut improve = |inputs: TableInputs<'_>, class: &ClassPlacement| {
-            let improved = inputs.improved(class.newest());
+            let improved = run_long(|| inputs.improved(class.newest()));
             is_improved |= improved.is_some();
             improved.unwrap_or_else(|| class.newest().clone())
         };
@@ -173,7 +176,7 @@ impl<'a> NextTables<'a> {
     }
 
     fn table(&self, inputs: &TableInputs<'_>, class: &ClassPlacement) -> SlotTable {
-        if self.is_removal { inputs.repaired(class.newest()) } else { inputs.rebalanced(class.newest()) }
+        self.next_of(inputs, Some(class.newest()), None)
     }
 
     /// The basis covers all members, even drained ones, so that the leader does not undo a drain with a new epoch.
@@ -186,7 +189,7 @@ impl<'a> NextTables<'a> {
 /// The tables for members that hold no data yet, by the ranking alone.
 pub(crate) fn first_tables<'a>(members: impl IntoIterator<Item = &'a Member>, width: u8) -> Tables {
     let candidates = candidates(members);
-    let table = |width, goal| TableInputs::new(&candidates, width, goal, &RoundTrips::default()).first_table();
+    let table = |width, goal| run_long(|| TableInputs::new(&candidates, width, goal, &RoundTrips::default()).first_table());
     let eventual = table(width, Goal::FirstRead);
     let strong = table(strong_width(width, candidates.len()), Goal::Majority);
     let weights = RegionWeights::default();
@@ -231,4 +234,32 @@ fn basis(candidates: &[Candidate], weights: &RegionWeights, width: u8) -> u64 {
     struct Basis<'a>(&'a [Candidate], &'a RegionWeights, u8);
     let bytes = postcard::to_vec(&Basis(candidates, weights, width)).unwrap_or_default(); // plain values: always encodes
     xxh3_64(&bytes).max(1)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)] // a panic is how a test reports failure
+mod tests {
+    use super::*;
+    use crate::absence::tests::cluster;
+    use crate::options::NoObservations;
+
+    /// Whether a task that waits for the runtime's only worker runs while that worker does nothing but `compute`.
+    async fn lets_others_run(compute: fn(&ClusterState)) -> bool {
+        let state = cluster(4, 3);
+        let computing = tokio::spawn(async move {
+            let other = tokio::spawn(async {});
+            (0..100).any(|_| {
+                compute(&state);
+                other.is_finished()
+            })
+        });
+        computing.await.unwrap()
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_while_tables_are_computed() {
+        assert!(lets_others_run(|state| drop(NextTables::new(state, &NoObservations).tables())).await, "for an epoch");
+        assert!(lets_others_run(|state| drop(NextTables::new(state, &NoObservations).improved())).await, "for a review");
+        assert!(lets_others_run(|state| drop(give_up_command(state, &[NodeId(4)].into()))).await, "for lost members");
+    }
 }

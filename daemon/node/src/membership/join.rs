@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use isochrone_config::{ClusterSpec, Retention};
-use isochrone_council::{Command, JoinError, Observations, ProposeError, Refusal};
+use isochrone_council::{ClusterState, Command, JoinError, Observations, ProposeError, Refusal, run_long};
 use isochrone_gossip::{Call, Liveness, Mesh, Traffic as Class};
 use isochrone_ident::{Hlc, Namespace, NodeId, Slot, lock};
 use isochrone_placement::{Demand, RoundTrips};
@@ -232,8 +232,13 @@ pub(crate) async fn follow(context: Arc<ClusterMembership>, admission: Arc<PeerA
 pub(crate) async fn adopt(context: &ClusterMembership, admission: &PeerAdmission, hooks: &Hooks) {
     let state = context.local.council.state();
     let spec = context.local.spec_of(&state.file).await;
+    // A new epoch changes every slot of every table.
+    run_long(|| adopt_state(context, admission, hooks, &state, spec));
+}
+
+fn adopt_state(context: &ClusterMembership, admission: &PeerAdmission, hooks: &Hooks, state: &ClusterState, spec: Arc<ClusterSpec>) {
     let old = context.local.view.load_full();
-    let new = Arc::new(ClusterView::of(&state, spec, context.local.id(), Arc::clone(&context.local.format)));
+    let new = Arc::new(ClusterView::of(state, spec, context.local.id(), Arc::clone(&context.local.format)));
     // Before the view is published, so that a revision that is reported as active has its tokens.
     (hooks.tokens)(&new.spec.tokens);
     // Checks the store id and not just the node id: a new store that replays the council's log sees the removal of its predecessor.
@@ -242,7 +247,7 @@ pub(crate) async fn adopt(context: &ClusterMembership, admission: &PeerAdmission
     } else if state.is_gone(context.local.id(), context.local.me.store) {
         removed(context);
     }
-    admission.adopt(&state);
+    admission.adopt(state);
     // Before the mesh learns of the members, which it would otherwise all dial.
     if state.is_founded() {
         context.local.mesh.set_sparse(new.spec.has_sparse_mesh());
@@ -280,7 +285,7 @@ pub(crate) async fn adopt(context: &ClusterMembership, admission: &PeerAdmission
             horizon.forget_sent();
         }
     });
-    context.strong_path.strong.adopt(&state);
+    context.strong_path.strong.adopt(state);
     context.local.view_changed.send_replace(applied);
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use isochrone_command::admin::{KeyPlacement, OperatorRefusal};
 use isochrone_config::{Mode, NamespaceSpec};
+use isochrone_council::run_long;
 use isochrone_ident::{Key, Namespace, Slot, is_cache_database};
 use isochrone_placement::{Phase, expected_latencies};
 use serde_json::{Value, json};
@@ -56,7 +57,7 @@ impl AdminService {
             "slots_moving": summary.slots_moving,
             "slots_by_node": shares,
             "regions_by_node": BTreeMap::from_iter(view.members.values().map(|member| (member.node.to_string(), &member.region))),
-            "namespaces": self.namespace_placements(&view),
+            "namespaces": run_long(|| self.namespace_placements(&view)),
             "strong": self.strong_path.strong_placement(),
         })
     }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::execution::{Execution, Interruption, Role, StrongRead, partly_applied};
 use super::fill_guard::is_fill;
 use super::index_order::Writes;
-use super::interpreters::run_long;
+use super::interpreters::run_possibly_long;
 use super::keyspace::BatchKey;
 use super::records;
 use super::router::KeyPlace;
@@ -86,7 +86,7 @@ impl Execution<'_> {
             batch.set_notice_level(follower.notice_level);
             let run_one = |arguments: &Vec<Bytes>| batch.run(&borrowed(arguments)).ok().map(|reply| batch.result_of(reply));
             let run = || follower.commands.iter().map(run_one).collect();
-            let replies = run_long(runtime, may_take_long, run);
+            let replies = run_possibly_long(runtime, may_take_long, run);
             (batch.suspend(), replies)
         });
         self.keys.is_closed = false;

@@ -15,7 +15,7 @@ use isochrone_redis::{Batch, Keyspace};
 use tokio::time::{Instant, sleep};
 
 use super::home_locks::HomeLocks;
-use super::interpreters::{interpreter_for, run_long};
+use super::interpreters::{interpreter_for, run_possibly_long};
 use super::keyspace::{BatchKeys, Missing};
 use super::listing::ListingRequest;
 use super::loading::ReadMode;
@@ -303,7 +303,9 @@ impl<'a> Execution<'a> {
             let stop;
             (*progress, stop) = self.with_batch(std::mem::take(progress), |mut batch| {
                 batch.set_notice_level(notice_level);
-                let stop = run_long(runtime, may_take_long, || run_until_stopped(&mut batch, commands, replies, reply_bytes_max, deadline));
+                let stop = run_possibly_long(runtime, may_take_long, || {
+                    run_until_stopped(&mut batch, commands, replies, reply_bytes_max, deadline)
+                });
                 (batch.suspend(), stop)
             })?;
             self.keys.charge(progress.memory_bytes())?;

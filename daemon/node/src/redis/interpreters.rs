@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isochrone_command::Refusal;
+use isochrone_council::run_long;
 use isochrone_redis::{Interpreter, ScriptCache};
 use rustix::time::{ClockId, clock_gettime};
-use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 /// In a simulation, several nodes share a thread.
@@ -52,10 +53,6 @@ fn thread_time_clock() -> impl Fn() -> Duration {
 
 /// Runs work that may take up to a script's time limit. On the mesh's runtime, other tasks move to another thread in the meantime, so
 /// that heartbeats continue.
-pub(super) fn run_long<T>(mesh_runtime: &Handle, may_take_long: bool, work: impl FnOnce() -> T) -> T {
-    if may_take_long && mesh_runtime.runtime_flavor() == RuntimeFlavor::MultiThread && Handle::current().id() == mesh_runtime.id() {
-        tokio::task::block_in_place(work)
-    } else {
-        work()
-    }
+pub(super) fn run_possibly_long<T>(mesh_runtime: &Handle, may_take_long: bool, work: impl FnOnce() -> T) -> T {
+    if may_take_long && Handle::current().id() == mesh_runtime.id() { run_long(work) } else { work() }
 }

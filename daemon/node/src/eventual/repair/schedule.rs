@@ -165,7 +165,9 @@ async fn round(context: &AntiEntropy, peer: NodeId) -> bool {
 
 async fn try_round(context: &AntiEntropy, peer: NodeId) -> Result<Option<RepairTally>, ExchangeError> {
     let comparison = context.comparison_with(peer, None, false);
-    if !context.local.mesh.is_connected(peer) || !Slot::all().any(|slot| comparison.scope.is_shared(slot)) {
+    let scope = comparison.scope.clone();
+    let shares_a_slot = move || Slot::all().any(|slot| scope.is_shared(slot));
+    if !context.local.mesh.is_connected(peer) || !context.local.run_blocking(shares_a_slot).await {
         return Ok(None);
     }
     let mut tally = RepairTally::default();
