@@ -36,3 +36,7 @@ pub mod node {
         isochrone_server::process::run(loaded, load_again, isochrone_server::process::RunOptions::default())
     }
 }
+
+// The `dev` feature adds these only for the features that they enable in other crates. Cargo would warn that they are unused.
+#[cfg(feature = "dev")]
+use {h3_quinn as _, turmoil as _};
