@@ -19,6 +19,8 @@ TTL_SECONDS = 10
 PAUSE_SECONDS = 1
 # Longer than http.drain_timeout.
 STREAM_SECONDS = 40
+# Prometheus evaluates its rules once a minute, and records ALERTS only from the third time after its start.
+FIRST_ALERTS_SECONDS = 3 * 60
 # The running process removes that socket when it begins to hand over.
 KILL_SUCCESSOR = "while [ -S /var/lib/isochrone/handover.sock ]; do :; done; pkill -KILL -n -u isochrone"
 WITH_PEBBLE = '[acme]\ndirectory = "https://ca.internal:14000/dir"\n\n[[origin]]'
@@ -74,7 +76,8 @@ class Journey:
         regions = run("curl", "-sS", "--cacert", "https-ca.crt", "https://eu.example.net:8080/v1/regions", cwd=self.workstation).stdout
         assert all(f"https://{region}.example.net:8080" in regions for region in NAMES), regions
         until("Prometheus scrapes all daemons", lambda: [row["value"][1] for row in query_prometheus("sum(up)")] == ["3"])
-        until("only the missing backup is reported", lambda: all(alerts(region) == {"IsochroneBackupMissing"} for region in NAMES), 150)
+        expected = {"IsochroneBackupMissing"}
+        until("only the missing backup is reported", lambda: all(alerts(region) == expected for region in NAMES), FIRST_ALERTS_SECONDS)
 
     def sign_in(self):
         site = manual.code("access-control.md", "Sign-in with oauth2-proxy", "toml").replace(
