@@ -117,7 +117,9 @@ async fn a_busy_peer_says_so_and_its_service_sees_nothing() {
     let (_, _, third) = tokio::join!(hang(), hang(), full);
     assert_eq!(third, Err(CallError::Busy(a.id())));
     assert_eq!(a.service.count(ECHO), 0);
-    assert!(b.echo(a.id(), b"x").await.is_ok());
+    // The receiver counts a deadline from when it reads the call, so it can give up after the caller.
+    until_async("the receiver drops both calls", SECOND, || a.service.is_idle()).await;
+    assert_eq!(b.echo(a.id(), b"x").await, Ok(Bytes::from_static(b"x")));
 }
 
 #[tokio::test]

@@ -32,9 +32,15 @@ pub const FILL: ServiceId = ServiceId(4);
 #[derive(Default)]
 pub struct TestService {
     pub calls: Mutex<BTreeMap<(NodeId, u8), u32>>,
+    /// Each call holds a clone until it ends or is dropped.
+    running: Arc<()>,
 }
 
 impl TestService {
+    pub fn is_idle(&self) -> bool {
+        Arc::strong_count(&self.running) == 1
+    }
+
     pub fn count(&self, service: ServiceId) -> u32 {
         self.calls.lock().expect("whole").iter().filter(|((_, id), _)| *id == service.0).map(|(_, count)| count).sum()
     }
@@ -43,7 +49,9 @@ impl TestService {
 impl Service for TestService {
     fn call(&self, from: &PeerIdentity, service: ServiceId, body: Bytes, _deadline: Instant) -> BoxFuture<'static, Result<Bytes, Refused>> {
         *self.calls.lock().expect("whole").entry((from.node, service.0)).or_default() += 1;
+        let running = self.running.clone();
         Box::pin(async move {
+            let _running = running;
             match service {
                 ECHO => Ok(body),
                 FILL => Ok(Bytes::from(vec![7; body.iter().fold(0, |n, b| n << 8 | usize::from(*b))])),
