@@ -40,7 +40,10 @@ async function freePort () {
 }
 
 function installRelease () {
-  execFileSync('npm', ['install', '--prefix', scratch, '--ignore-scripts', '--no-audit', 'http-cache-tests@0.4.5'])
+  execFileSync('npm', ['install', '--prefix', scratch, '--ignore-scripts', '--no-audit', 'http-cache-tests@0.4.5'], {
+    timeout: 600_000,
+    killSignal: 'SIGKILL',
+  })
   return join(scratch, 'node_modules/http-cache-tests')
 }
 
