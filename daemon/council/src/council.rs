@@ -25,7 +25,7 @@ use crate::command::{Command, CouncilId, Member, Outcome, Refusal};
 use crate::driver::LeaderDriver;
 use crate::election::{ElectionTimer, LeaderContact, grants_pre_vote, is_voter};
 use crate::incoming_snapshot::{ChunkVerdict, IncomingSnapshot};
-use crate::journal::{JournalError, RaftJournal};
+use crate::journal::{JournalActivity, JournalError, RaftJournal};
 use crate::log_entry::LogCommand;
 use crate::message::{
     AppendResponse, CouncilHeader, CouncilRequest, CouncilResponse, InstallRequest, InstallResponse, ProposalResult, VoteRequest,
@@ -181,20 +181,21 @@ impl Council {
                 observations: Arc::clone(&options.observations),
             };
             let config = Arc::new(engine_config(&options)?);
+            let activity = journal.activity.clone();
             let start = CouncilRaft::new(options.me.node, config, sender.clone(), LogStore::new(journal), machine);
             let raft = Box::pin(start).await.map_err(|e| StartError::Engine(e.to_string()))?;
             if let Err(error) = check_cluster(&options, &published.state()) {
                 let _ = raft.shutdown().await; // nothing was started yet that could have failed
                 return Err(error);
             }
-            Ok(Self::launch(options, raft, sender, meters))
+            Ok(Self::launch(options, raft, sender, meters, activity))
         })
     }
 
-    fn launch(options: CouncilOptions, raft: CouncilRaft, sender: CouncilSender, meters: CouncilMeters) -> Self {
+    fn launch(options: CouncilOptions, raft: CouncilRaft, sender: CouncilSender, meters: CouncilMeters, journal: JournalActivity) -> Self {
         let (leader_contact, stop, published) = (LeaderContact::default(), watch::Sender::new(false), sender.published.clone());
         let proposer = CommandProposer::new(raft.clone(), sender.clone(), leader_contact.clone(), meters.clone(), options.clone());
-        let election = ElectionTimer::new(raft.clone(), sender, leader_contact.clone(), meters.clone(), options.clone());
+        let election = ElectionTimer::new(raft.clone(), sender, leader_contact.clone(), meters.clone(), journal, options.clone());
         let absences = MemberAbsences::default();
         let driver = LeaderDriver::new(proposer.clone(), absences.clone());
         let tasks = vec![tokio::spawn(election.run(stop.subscribe())), tokio::spawn(driver.run(stop.subscribe()))];

@@ -10,6 +10,8 @@
 //!
 //! Pre-vote (Ongaro 2014, section 9.6) keeps a partitioned member from raising its term, so it does not depose the leader when it
 //! returns. Each random wait is drawn afresh from the council's own seed.
+//!
+//! No election starts while the journal is busy. On slow disks it would cancel the one before, whose votes are still being written.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -26,6 +28,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::command::Member;
+use crate::journal::JournalActivity;
 use crate::message::{CouncilRequest, CouncilResponse, PreVote};
 use crate::meters::CouncilMeters;
 use crate::network::CouncilSender;
@@ -106,6 +109,7 @@ pub(crate) struct ElectionTimer {
     pub(crate) sender: CouncilSender,
     pub(crate) leader_contact: LeaderContact,
     pub(crate) meters: CouncilMeters,
+    journal: JournalActivity,
     me: NodeId,
     options: CouncilOptions,
     rng: StdRng,
@@ -120,13 +124,14 @@ impl ElectionTimer {
         sender: CouncilSender,
         leader_contact: LeaderContact,
         meters: CouncilMeters,
+        journal: JournalActivity,
         options: CouncilOptions,
     ) -> Self {
         let mut rng = StdRng::seed_from_u64(options.seed ^ 0x9d5e_11fe);
         let wait = options.timers.lease + options.timers.spread.mul_f64(rng.random());
         let election_at = Instant::now() + wait;
         let me = options.me.node;
-        Self { raft, sender, leader_contact, meters, me, options, rng, waited_from: None, election_at, leader: None }
+        Self { raft, sender, leader_contact, meters, journal, me, options, rng, waited_from: None, election_at, leader: None }
     }
 
     /// Runs until `stop` is signalled.
@@ -193,7 +198,9 @@ impl ElectionTimer {
             self.waited_from = contact;
             self.election_at = contact.unwrap_or_else(Instant::now) + self.election_timeout();
         }
-        if is_sole_voter(self.me, metrics) {
+        if self.journal.is_busy() {
+            self.election_at = self.election_at.max(Instant::now() + self.random());
+        } else if is_sole_voter(self.me, metrics) {
             self.elect(metrics).await;
             self.election_at = Instant::now() + self.options.timers.message;
         } else if Instant::now() >= self.election_at {

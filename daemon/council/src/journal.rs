@@ -4,19 +4,22 @@
 //!   row = version (1 byte) | xxh3-64 of table key and body (8 bytes, little endian) | body (postcard)
 //! ```
 //!
-//! Each write is one synced transaction. It runs inline, because the council writes only a few small rows per minute. A row that fails
-//! its check produces an error that names the row, never a panic. A failed write is fatal, because the state of the disk is then unknown:
-//! `on_fatal` is called and the engine stops.
+//! Each write is one synced transaction. It runs in [`run_long`], so that a slow disk does not delay the mesh's heartbeats. A row that
+//! fails its check produces an error that names the row, never a panic. A failed write is fatal, because the state of the disk is then
+//! unknown: `on_fatal` is called and the engine stops.
 
 use std::ops::{Bound, RangeBounds};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
+use isochrone_ident::lock;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::long_work::run_long;
 use crate::meters::CouncilMeters;
 use crate::options::OnFatal;
 use crate::raft::{CouncilEntry, CouncilVote, LogId, SnapshotMeta};
@@ -24,6 +27,8 @@ use crate::raft::{CouncilEntry, CouncilVote, LogId, SnapshotMeta};
 /// Version of everything in this file. A journal of another version is refused at start.
 const FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 9;
+/// The longest write that is expected of other members. A disk that hung once does not keep the journal busy for long.
+const SYNC_ALLOWANCE_MAX: Duration = Duration::from_secs(1);
 
 const META: TableDefinition<'static, &'static str, &'static [u8]> = TableDefinition::new("council_facts");
 const LOG: TableDefinition<'static, u64, &'static [u8]> = TableDefinition::new("council_log");
@@ -67,9 +72,39 @@ pub(crate) struct StoredSnapshot {
     pub(crate) bytes: Vec<u8>,
 }
 
+/// Whether the journal is being written. Clones share it, and do not keep the database open.
+#[derive(Clone, Default)]
+pub(crate) struct JournalActivity(Arc<Mutex<JournalWrites>>);
+
+#[derive(Default)]
+struct JournalWrites {
+    running: usize,
+    busy_until: Option<Instant>,
+}
+
+impl JournalActivity {
+    /// True during a write, and afterwards for twice its duration. That allows for the other members to write the same.
+    pub(crate) fn is_busy(&self) -> bool {
+        let writes = lock(&self.0);
+        writes.running > 0 || writes.busy_until.is_some_and(|until| Instant::now() < until)
+    }
+
+    fn begin(&self) -> Instant {
+        lock(&self.0).running += 1;
+        Instant::now()
+    }
+
+    fn end(&self, begun: Instant) {
+        let mut writes = lock(&self.0);
+        writes.running -= 1;
+        writes.busy_until = Some(Instant::now() + 2 * begun.elapsed().min(SYNC_ALLOWANCE_MAX));
+    }
+}
+
 /// The journal. Cloning shares it.
 #[derive(Clone)]
 pub(crate) struct RaftJournal {
+    pub(crate) activity: JournalActivity,
     database: Arc<Database>,
     on_fatal: OnFatal,
     meters: CouncilMeters,
@@ -78,11 +113,11 @@ pub(crate) struct RaftJournal {
 impl RaftJournal {
     /// Takes ownership of the database, and verifies every row.
     pub(crate) fn open(database: Database, on_fatal: OnFatal, meters: CouncilMeters) -> Result<Self, JournalError> {
-        let journal = Self { database: Arc::new(database), on_fatal, meters };
+        let journal = Self { activity: JournalActivity::default(), database: Arc::new(database), on_fatal, meters };
         let write = journal.database.begin_write()?;
         write.open_table(META)?;
         write.open_table(LOG)?;
-        write.commit()?;
+        run_long(|| write.commit())?;
         journal.check()?;
         Ok(journal)
     }
@@ -206,12 +241,13 @@ impl RaftJournal {
     }
 
     fn write(&self, change: impl FnOnce(&WriteTransaction) -> Result<(), JournalError>) -> Result<(), JournalError> {
-        let begun = Instant::now();
-        let done = (|| {
+        let begun = self.activity.begin();
+        let done = run_long(|| {
             let write = self.database.begin_write()?;
             change(&write)?;
             Ok(write.commit()?)
-        })();
+        });
+        self.activity.end(begun);
         match &done {
             Ok(()) => self.meters.synced(begun.elapsed()),
             Err(error) => self.fatal(error),
@@ -271,7 +307,6 @@ fn open_entry(index: u64, row: &[u8]) -> Result<CouncilEntry, JournalError> {
 #[allow(clippy::unwrap_used)] // a panic is how a test reports failure
 mod tests {
     use std::assert_matches;
-    use std::sync::Mutex;
 
     use isochrone_ident::NodeId;
     use openraft::EntryPayload;
@@ -366,14 +401,22 @@ mod tests {
         assert_matches!(journal.check(), Err(JournalError::Corrupt { .. }));
     }
 
-    /// A disk whose syncs fail once `broken` is set.
-    #[derive(Debug, Default)]
-    struct FailingDisk {
+    type SyncHook = Box<dyn FnOnce() -> std::io::Result<()> + Send>;
+
+    /// A disk that runs a hook in place of its next sync.
+    #[derive(Default)]
+    struct HookedDisk {
         inner: InMemoryBackend,
-        broken: Arc<std::sync::atomic::AtomicBool>,
+        next_sync: Arc<Mutex<Option<SyncHook>>>,
     }
 
-    impl redb::StorageBackend for FailingDisk {
+    impl std::fmt::Debug for HookedDisk {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("HookedDisk")
+        }
+    }
+
+    impl redb::StorageBackend for HookedDisk {
         fn len(&self) -> Result<u64, redb::BackendError> {
             self.inner.len()
         }
@@ -384,9 +427,9 @@ mod tests {
             self.inner.set_len(len)
         }
         fn sync_data(&self) -> Result<(), redb::BackendError> {
-            match self.broken.load(std::sync::atomic::Ordering::SeqCst) {
-                true => Err(std::io::Error::other("no sync today").into()),
-                false => self.inner.sync_data(),
+            match self.next_sync.lock().unwrap().take() {
+                Some(hook) => Ok(hook()?),
+                None => self.inner.sync_data(),
             }
         }
         fn write(&self, offset: u64, data: &[u8]) -> Result<(), redb::BackendError> {
@@ -396,8 +439,8 @@ mod tests {
 
     #[test]
     fn a_failed_sync_is_fatal() {
-        let disk = FailingDisk::default();
-        let broken = disk.broken.clone();
+        let disk = HookedDisk::default();
+        let next_sync = disk.next_sync.clone();
         let reported = Arc::new(Mutex::new(Vec::new()));
         let on_fatal: OnFatal = {
             let reported = reported.clone();
@@ -405,8 +448,32 @@ mod tests {
         };
         let database = Database::builder().create_with_backend(disk).unwrap();
         let journal = RaftJournal::open(database, on_fatal, CouncilMeters::new()).unwrap();
-        broken.store(true, std::sync::atomic::Ordering::SeqCst);
+        *next_sync.lock().unwrap() = Some(Box::new(|| Err(std::io::Error::other("no sync today"))));
         assert!(journal.append([blank(0)]).is_err());
         assert_eq!(reported.lock().unwrap().len(), 1);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_while_the_journal_waits_for_the_disk() {
+        let disk = HookedDisk::default();
+        let next_sync = disk.next_sync.clone();
+        let database = Database::builder().create_with_backend(disk).unwrap();
+        // The next sync succeeds only if another task runs during it.
+        let needs_another_task = move || {
+            *next_sync.lock().unwrap() = Some(Box::new(|| {
+                let (ran, has_run) = std::sync::mpsc::channel();
+                tokio::spawn(async move { ran.send(()) });
+                has_run.recv_timeout(Duration::from_secs(20)).map_err(std::io::Error::other)
+            }));
+        };
+        let on_the_only_worker = tokio::spawn(async move {
+            needs_another_task();
+            let journal = RaftJournal::open(database, Arc::new(drop), CouncilMeters::new()).expect("opening");
+            // The worker may have moved to another thread, and this task must follow it.
+            tokio::task::yield_now().await;
+            needs_another_task();
+            journal.append([blank(0)]).expect("appending");
+        });
+        on_the_only_worker.await.unwrap();
     }
 }

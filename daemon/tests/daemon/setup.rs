@@ -283,7 +283,8 @@ fn m15_a_machines_token_is_listed_and_stays_revoked() {
     second.start();
     second.wait_for_log(": ready");
     let row = || success(&first.run("machine-token list")).lines().find(|line| line.contains(&node)).map(str::to_owned).expect("listed");
-    assert!(row().contains("root") && row().contains("valid"), "{}", row());
+    let listed = row();
+    assert!(listed.contains("root") && listed.contains("valid"), "{listed}\n{}", first.read("log"));
     success(&second.run("members"));
     assert_failure(&first.run(&format!("machine-token revoke {node} other")), 3, "other");
     success(&first.run(&format!("machine-token revoke {node}")));

@@ -17,9 +17,9 @@ use tokio::time::{Instant, sleep, timeout};
 /// A timeout that is long enough for anything that is expected to happen.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A disk in memory that outlives the database on it.
+/// A disk in memory that outlives the database on it, and the real time that a sync takes.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Disk(Arc<InMemoryBackend>);
+pub(crate) struct Disk(Arc<InMemoryBackend>, Arc<Mutex<Duration>>);
 
 impl redb::StorageBackend for Disk {
     fn len(&self) -> Result<u64, redb::BackendError> {
@@ -32,6 +32,8 @@ impl redb::StorageBackend for Disk {
         self.0.set_len(len)
     }
     fn sync_data(&self) -> Result<(), redb::BackendError> {
+        let takes = *self.1.lock().unwrap();
+        std::thread::sleep(takes);
         self.0.sync_data()
     }
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), redb::BackendError> {
@@ -248,6 +250,12 @@ impl Cluster {
         let net = self.net.clone();
         let call = move |body, deadline| -> BoxFuture<'static, _> { Box::pin(net.call(NodeId(n), NodeId(of), body, deadline)) };
         self.node(n).state_via(call, TIMEOUT).await
+    }
+
+    pub(crate) fn set_sync_time(&self, takes: Duration) {
+        for disk in self.disks.values() {
+            *disk.1.lock().unwrap() = takes;
+        }
     }
 
     /// Stops a node, and keeps its disk.

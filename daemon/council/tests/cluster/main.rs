@@ -4,6 +4,7 @@
 mod epochs;
 mod harness;
 mod recovery;
+mod slow_disks;
 
 use std::assert_matches;
 use std::time::Duration;

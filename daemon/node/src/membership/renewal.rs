@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use isochrone_command::admin::{OperatorRefusal, RenewalOrder, RenewalReport};
-use isochrone_council::Council;
+use isochrone_council::{Council, run_long};
 use isochrone_gossip::certs::{self, IssueError};
 use isochrone_gossip::{AdoptError, Call, CallError, Mesh, PeerIdentity, Refused, RenewalKey, SealKey, SealedIssuer, SignError};
 use isochrone_ident::{Key, Namespace, NodeId};
@@ -166,7 +166,7 @@ impl<R: Registers> RenewalContext<'_, R> {
         let (key, mut failures) = (RenewalKey::generate()?, Vec::new());
         for node in self.mesh.rank(&Vec::from_iter(self.council.state().members.keys().copied())) {
             let why = match self.mesh.call(node, Call::new(wire::RENEW, key.public_der().into(), self.deadline)).await {
-                Ok(chain) => match self.mesh.adopt_renewed(&key, &chain) {
+                Ok(chain) => match run_long(|| self.mesh.adopt_renewed(&key, &chain)) {
                     Ok(()) => {
                         tracing::info!(signer = %node, "the peer certificate was renewed");
                         return Ok(());

@@ -11,6 +11,7 @@ use anyhow::Context;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use isochrone_config::{NodeSettings, TlsFiles};
+use isochrone_council::run_long;
 use isochrone_edge::Tls;
 use isochrone_gossip::certs::{names_issued_by_cluster, validity, write_secret};
 use isochrone_node::{Node, WallClock};
@@ -91,7 +92,7 @@ impl ApiCertificate {
         let public_key = renewed_public_key(&configured[0]).context("the certificate has been replaced")?;
         let chain = node.renew_https(&names, &public_key).await?;
         let file = self.data_dir.join(RENEWED_FILE);
-        write_secret(&file, &[&chain[..], &key].concat()).with_context(|| format!("cannot write {}", file.display()))?;
+        run_long(|| write_secret(&file, &[&chain[..], &key].concat())).with_context(|| format!("cannot write {}", file.display()))?;
         tracing::info!(?names, "the HTTPS certificate was renewed");
         Ok(())
     }

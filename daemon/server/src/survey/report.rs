@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use isochrone_council::run_long;
 use isochrone_edge::{ClusterSurvey, HealthLevel, Operator};
 use isochrone_ident::lock;
 
@@ -21,7 +22,9 @@ impl DaemonSurvey {
                 encode(&port_probe::probe(settings.peer.listen.ip(), None, address, settings.survey.timeout.duration() / 2).await)
             }
             SurveyRequest::Tokens => encode(&self.sources.tokens.of_machine()),
-            SurveyRequest::RevokeToken { name } => encode(&self.sources.tokens.revoke(&name).map_err(|error| error.to_string())),
+            SurveyRequest::RevokeToken { name } => {
+                encode(&run_long(|| self.sources.tokens.revoke(&name)).map_err(|error| error.to_string()))
+            }
             SurveyRequest::Examine => encode(&self.report_with_measurements().await?),
         })
     }
